@@ -176,6 +176,13 @@ VARIABLES: dict[str, Variable] = {
         "whether ranks compare their weights, steps and hyperparameters, and warn",
         SWITCH,
     ),
+    "IGNORE_VERSIONS": Variable(
+        lambda text: tuple(text.lower().replace(",", " ").split()),
+        None,
+        "names of packages, separated by commas",
+        "packages whose versions may differ between the machines",
+        is_shared=False,
+    ),
     "OFFLOAD": Variable(
         _name_of(OFFLOADS, **{"1": "always", "on": "always", "true": "always"}),
         "auto",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import ast
-import importlib.metadata
 import os
 import shlex
 import signal
@@ -23,6 +22,7 @@ from gossip_hvd.job.environment import (
     several_ranks,
     variables,
 )
+from gossip_hvd.job.package_versions import PACKAGE_OF_FACT, installed_versions, override_advice
 from gossip_hvd.methods import Sparse
 from gossip_hvd.methods.recipes import RECIPES
 from gossip_hvd.quantities import read_time
@@ -47,20 +47,6 @@ FLAGS_FOR_OPTIONS = ("recipe", "method", "timing", "wire_dtype", "bits", "compre
 
 OF_ATTACH = ("segments", "weight_copies", "find_unused_parameters", "same_batch")
 """The options that only ``attach`` can check, since it knows the model."""
-
-COMPARED = (
-    "torch",
-    "transformers",
-    "accelerate",
-    "trl",
-    "peft",
-    "datasets",
-    "lightning",
-    "pytorch_lightning",
-    "llamafactory",
-    "axolotl",
-)
-"""Packages that decide what is trained and in which order; compared where machines have them."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -98,7 +84,7 @@ def _add_arguments_of_machines(add: Callable[..., object]) -> None:
         "--ignore-version",
         action="append",
         default=[],
-        choices=COMPARED,
+        choices=[*PACKAGE_OF_FACT.values()],
         metavar="PACKAGE",
         help="The job starts although the machines have different versions of this package.",
     )
@@ -224,11 +210,9 @@ def _checked(found: secret.Secret) -> Checked:
     except ConfigError as error:
         if f"{PREFIX}SECRET" in f"{error}":
             raise ConfigError(f"{error} This machine's secret is from {found.source}.") from None
-        for name in COMPARED:
-            if f"the version of {name}:" in f"{error}":
-                raise ConfigError(
-                    f"{error} To start anyway, add --ignore-version {name}."
-                ) from None
+        for fact in PACKAGE_OF_FACT:
+            if f"{fact}:" in f"{error}":
+                raise ConfigError(f"{error}{override_advice(fact)}") from None
         raise
 
 
@@ -292,6 +276,9 @@ def _variables(given: argparse.Namespace) -> dict[str, str]:
             raise ConfigError(
                 f"run --{name} {text}: expected {variable.expected}.{cause}"
             ) from None
+    if given.ignore_version:
+        ignored = setting("IGNORE_VERSIONS") or ()
+        flags["ignore_versions"] = ",".join([*ignored, *given.ignore_version])
     return {PREFIX + name.upper(): text for name, text in flags.items()}
 
 
@@ -307,14 +294,10 @@ def _require_valid_variables() -> None:
 
 
 def _facts(given: argparse.Namespace, options: dict[str, Any]) -> dict[str, str]:
-    """Return what must be equal on all machines; builds such as +cpu and +cu128 may differ."""
+    """Return what must be equal on all machines."""
     chosen = ", ".join(f"{name}={value}" for name, value in sorted(options.items()))
     facts = {"the options of run": chosen or "none", "the option --data": given.data}
-    for name in COMPARED:
-        with suppress(importlib.metadata.PackageNotFoundError):
-            if name not in given.ignore_version:
-                facts[f"the version of {name}"] = importlib.metadata.version(name).split("+")[0]
-    return facts
+    return facts | installed_versions()
 
 
 def _command_for_others(given: argparse.Namespace, program: list[str]) -> str:

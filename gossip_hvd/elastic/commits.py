@@ -27,7 +27,9 @@ from gossip_hvd.engine.progress import Steps, drive
 from gossip_hvd.engine.state import fingerprint
 from gossip_hvd.errors import ConfigError, NoJobError
 from gossip_hvd.failures.waits import Facts
+from gossip_hvd.job.agreement import differing_fact
 from gossip_hvd.job.context import Commits, ProgramState
+from gossip_hvd.job.package_versions import override_advice
 from gossip_hvd.job.screen import report_transfer_once
 
 
@@ -254,16 +256,17 @@ class Joining(Commits):
             ConfigError: if this node has another program or other settings than the others.
         """
         here, there = self._identity(), facts["what is trained"]
-        for name in {**here, **there}:
-            if here.get(name) != there.get(name):
-                raise ConfigError(
-                    f"this node cannot join the running job, because they differ in {name}: this "
-                    f"node has {here.get(name)}, and the job has {there.get(name)}. Start this "
-                    "node with the same program and settings as the others. If it has them, the "
-                    "job has gone on to a later phase, such as a second training loop or more "
-                    "trained layers, which no node can join. Then let the job finish, or stop it "
-                    "and start all machines again from their checkpoints."
-                )
+        if name := differing_fact(here, there):
+            advice = override_advice(name) or (
+                " Start this node with the same program and settings as the others. If it has "
+                "them, the job has gone on to a later phase, such as a second training loop or "
+                "more trained layers, which no node can join. Then let the job finish, or stop it "
+                "and start all machines again from their checkpoints."
+            )
+            raise ConfigError(
+                f"this node cannot join the running job, because they differ in {name}: this "
+                f"node has {here.get(name)}, and the job has {there.get(name)}.{advice}"
+            )
         for model, counters in zip(self._state.models(), facts["models"], strict=True):
             model.engine.membership.join_at(*counters)
         self._lasting.operations.take_over(facts["operations"])

@@ -362,10 +362,6 @@ def start_lasting(mpi: Any, comm: MPI.Intracomm, arguments: dict[str, Any]) -> L
     return LastingJob(connector)
 
 
-def facts_of(mpi: Any) -> dict[str, object]:
-    """Versions and settings that must be equal on all ranks, by name."""
-    return {
-        "the version of gossip_hvd": __version__,
-        "the version of MPI": mpi.Get_library_version(),
-        **shared_settings("SITES"),
-    }
+def shared_facts() -> dict[str, object]:
+    """What must be equal on all ranks, by name; MPI may differ, since it stays inside a node."""
+    return {"the version of gossip_hvd": __version__, **shared_settings("SITES")}

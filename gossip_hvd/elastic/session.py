@@ -18,7 +18,7 @@ from gossip_hvd.elastic.job import (
     Counterparts,
     LastingJob,
     LastingWorld,
-    facts_of,
+    shared_facts,
     start_lasting,
 )
 from gossip_hvd.elastic.models import ModelEngines
@@ -32,14 +32,7 @@ from gossip_hvd.failures import output
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.failures.watch import Watch
-from gossip_hvd.job.agreement import (
-    BENEATH,
-    Gatherer,
-    digest,
-    gather_values,
-    require_agreement,
-    versions,
-)
+from gossip_hvd.job.agreement import Gatherer, digest, gather_values, require_agreement
 from gossip_hvd.job.context import Commits, ProgramState, Session, T
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.reports import Reports
@@ -50,7 +43,6 @@ from gossip_hvd.methods.support import why_no_node_loss
 from gossip_hvd.observe.observation import Observation, Wanted
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import AUTO
-from gossip_hvd.transport.sockets.communicator import Network
 from gossip_hvd.transport.sockets.links import SocketPost
 from gossip_hvd.transport.world import Part, World
 
@@ -397,9 +389,7 @@ def lasting_session(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]
     """Connect nodes that are MPI jobs of their own, and make the session."""
     job = start_lasting(MPI, comm, arguments)
     world = LastingWorld(MPI, comm, job)
-    # Without MPI it does not matter whether a library has imported mpi4py, as Fabric may.
-    beneath = [name for name in BENEATH if not (name == "mpi4py" and isinstance(MPI, Network))]
-    _require_equal(world, job, {**versions(beneath), **facts_of(MPI)})
+    _require_equal(world, job, shared_facts())
     advise_sites(world, job, wanted=arguments["sites"] == AUTO)
     view = job.operations.program_view  # A node may be lost before all have started.
     cluster = job.cluster(view, renumbered=True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -12,9 +11,7 @@ from numpy.typing import NDArray
 
 from gossip_hvd.buffer.pieces import pieces_of
 from gossip_hvd.errors import CheckpointError, ConfigError
-
-BENEATH = ("mpi4py", "numpy")
-"""The packages that every job uses."""
+from gossip_hvd.job.package_versions import PACKAGE_OF_FACT, override_advice
 
 
 class Gatherer(Protocol):
@@ -78,13 +75,21 @@ def require_agreement(
     mine = {key: str(value) for key, value in facts.items()}
     every = gather_if_different(ranks, mine, f"settings of {what}")
     for rank, theirs in enumerate(every):
-        for field in {**every[0], **theirs}:
+        if (field := differing_fact(every[0], theirs)) is not None:
             here, there = every[0].get(field, "(absent)"), theirs.get(field, "(absent)")
-            if here != there:
-                raise ConfigError(
-                    f"{what}: rank {rank} and rank 0 differ in {field}: rank {rank} has "
-                    f"{there}, rank 0 has {here}. {advice}"
-                )
+            raise ConfigError(
+                f"{what}: rank {rank} and rank 0 differ in {field}: rank {rank} has "
+                f"{there}, rank 0 has {here}. {advice}{override_advice(field)}"
+            )
+
+
+def differing_fact(ours: Mapping[str, str], theirs: Mapping[str, str]) -> str | None:
+    """Name the first fact that differs; a package's version counts only if both state it."""
+    for name in {**ours, **theirs}:
+        is_compared = name not in PACKAGE_OF_FACT or (name in ours and name in theirs)
+        if is_compared and ours.get(name) != theirs.get(name):
+            return name
+    return None
 
 
 def require_success(ranks: Gatherer, what: str, failure: str) -> None:
@@ -101,14 +106,3 @@ def require_success(ranks: Gatherer, what: str, failure: str) -> None:
     for rank, text in enumerate(ranks.allgather(failure.encode(), what)):
         if text:
             raise CheckpointError(f"{what}: rank {rank}: {text.decode()}")
-
-
-def versions(names: Iterable[str]) -> dict[str, object]:
-    """The versions of packages by the names that errors use; None if a package is not imported.
-
-    Packages that are installed but not imported do not matter to the job.
-    """
-    return {
-        f"the version of {name}": getattr(sys.modules.get(name), "__version__", None)
-        for name in names
-    }

@@ -21,13 +21,14 @@ from gossip_hvd.failures.exits import RAISED, end_on_errors, end_with
 from gossip_hvd.failures.output import say_fatal
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.watch import Watch
-from gossip_hvd.job.agreement import BENEATH, require_agreement, versions
+from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Horovod, Session
 from gossip_hvd.job.environment import refuse_other_launchers, start_mpi, warn_if_bound
 from gossip_hvd.job.guard import end_if_uncaught, guarded
 from gossip_hvd.job.horovod import start_horovod
 from gossip_hvd.job.met import meet_others
 from gossip_hvd.job.notices import Notices, emulating, one_node
+from gossip_hvd.job.package_versions import imported_versions
 from gossip_hvd.job.sites import ONE_SITE, described, find_nodes
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
 from gossip_hvd.minimum_versions import require_supported
@@ -143,7 +144,7 @@ def init(
         sites: the hosts or ranks of each site; by default ``GOSSIP_HVD_SITES``, else ``"auto"``.
         on_node_loss: ``"abort"`` or ``"continue"``; by default ``GOSSIP_HVD_ON_NODE_LOSS``, else
             ``"continue"`` for machines that meet by address, and otherwise ``"abort"``.
-        packages: further packages that must have the same version on all ranks.
+        packages: further packages that must have the same minor release on all ranks.
         facts: settings of these packages that must be equal too, by their names in errors.
         network: connects the ranks of a job without MPI, and returns what replaces MPI's module.
             Then ``hvd`` replaces Horovod, and finds the ranks of the node by itself.
@@ -192,7 +193,7 @@ def init(
         )
     new = [n for n in ("horovod", framework, *packages) if n not in _session.compared]
     if new:
-        _session.require_equal({**(facts or {}), **versions(new)})
+        _session.require_equal({**(facts or {}), **imported_versions(new)})
         _session.compared.update(new)
     if framework not in _session.frameworks:
         if network:
@@ -389,7 +390,6 @@ def _connected(
         "init",
         {
             "the version of gossip_hvd": __version__,
-            **versions(BENEATH),
             "the version of MPI": MPI.Get_library_version(),
             "horovod_scope": scope,
             "node_size": node_size,

@@ -196,6 +196,17 @@ def test_no_program_starts_before_three_machines_fit(tmp_path):
         assert code_of(a) == code_of(b) == code_of(c) == 7
 
 
+@slow
+def test_a_patch_release_of_torch_is_accepted_and_the_program_knows_what_to_ignore(tmp_path):
+    older, newer = (with_package(tmp_path, "torch", one) for one in ("2.6.0+cpu", "2.6.1+cu126"))
+    program = "--", "printenv", "GOSSIP_HVD_IGNORE_VERSIONS"
+    with RunMachines(tmp_path, IGNORE_VERSIONS="trl") as machines:
+        a = machines.run("a", *STARTS, environ=older)
+        b = machines.run("b", "--ignore-version", "keras", *program, environ=newer)
+        assert code_of(a) == 7
+        b.wait_for("trl,keras")
+
+
 MEETS = """
 import os, time
 from gossip_hvd.rendezvous.arrival import arrive

@@ -1,4 +1,4 @@
-"""``init`` names a package whose version differs between ranks, with both versions and ranks."""
+"""``init`` names a framework whose release differs between ranks, and accepts other differences."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 
 import pytest
-from launch import Outcome, launch
+from launch import Outcome, launch, run_cases
 
 pytestmark = pytest.mark.slow
 
@@ -17,12 +17,12 @@ import {package}
 if os.getenv("PMIX_RANK", os.getenv("PMI_RANK")) == "1":
     {package}.__version__ = "99.1"
 else:
-    print("mine is", {package}.__version__)
+    print("mine is", ".".join({package}.__version__.split(".")[:2]))
 {start}
 print("started")
 """
 
-PACKAGES = ("horovod", "mpi4py", "numpy", "torch", *(["keras"] if find_spec("keras") else []))
+PACKAGES = ("horovod", "torch", *(["keras"] if find_spec("keras") else []))
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +48,12 @@ def test_another_version_is_named(package: str, seen: dict[str, Outcome]) -> Non
     (mine,) = (line.split()[-1] for line in outcome.out.splitlines() if "mine is" in line)
     assert (
         f"ConfigError: init: rank 1 and rank 0 differ in the version of {package}: rank 1 has "
-        f"99.1, rank 0 has {mine}. Give every rank the same settings and packages."
+        f"99.1, rank 0 has {mine}. Give every rank the same settings and packages. To start "
+        f"anyway, set GOSSIP_HVD_IGNORE_VERSIONS={package}."
     ) in outcome.err
     assert "started" not in outcome.out
     assert outcome.left == ()
+
+
+def test_machines_that_meet_or_return_with_other_versions() -> None:
+    run_cases("unlike_versions.py")
