@@ -54,12 +54,18 @@ def tokens_in(batch: Any) -> int | None:
 
 
 def hash_fields(batch: Any) -> list[int]:
-    """Return a hash of some values of each field; for tokens, also one of each row's start."""
+    """Return a hash of some values of each field, and further ones that change less easily.
+
+    For tokens that is a hash of each row's start. For floats it is one of the place of the largest
+    value, which rounding errors rarely move.
+    """
     parts = []
     for field in _fields_of(batch):
         parts.append(field)
         if isinstance(field, torch.Tensor) and field.ndim == 2 and not field.is_floating_point():
             parts.append(field[:, :2])
+        elif _has_floats(field):
+            parts.append(_spread_over(field, HASHED_INTEGERS).float().argmax())
     return [zlib.crc32(_sample_of(part)) for part in parts]
 
 
@@ -70,10 +76,19 @@ def _sample_of(field: Any) -> bytes:
         return repr([one for one in field if isinstance(one, str | int)]).encode()
     if not isinstance(field, torch.Tensor) or field.layout != torch.strided:
         return b""
+    if field.is_floating_point():
+        return repr(_spread_over(field, HASHED_FLOATS).bfloat16().tolist()).encode()
+    return repr(_spread_over(field, HASHED_INTEGERS).tolist()).encode()
+
+
+def _has_floats(field: Any) -> bool:
+    is_dense = isinstance(field, torch.Tensor) and field.layout == torch.strided
+    return is_dense and field.is_floating_point() and field.numel() > 0
+
+
+def _spread_over(field: torch.Tensor, count: int) -> torch.Tensor:
     flat = field.detach().reshape(-1)
-    count = HASHED_FLOATS if flat.is_floating_point() else HASHED_INTEGERS
-    sample = flat[:: len(flat) // count | 1].cpu()  # An odd stride meets all columns.
-    return repr((sample.bfloat16() if flat.is_floating_point() else sample).tolist()).encode()
+    return flat[:: len(flat) // count | 1].cpu()  # An odd stride meets all columns.
 
 
 def _has_rows(field: Any) -> bool:

@@ -1,12 +1,18 @@
-"""Tells whether machines have the same data set, from its length and a few of its samples."""
+"""Tells whether machines have the same data set, from its length and a few of its samples.
+
+Integers and texts are compared by a hash. Floats are compared with a tolerance, because processors
+round differently: a hash of rounded floats differs whenever one of them lies near a boundary.
+"""
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch.utils.data import Dataset, IterableDataset
 
 from gossip_hvd.errors import ConfigError
@@ -14,13 +20,25 @@ from gossip_hvd.job.agreement import digest
 
 Fingerprint = dict[str, Any]
 
+VALUES_OF_ARRAY, FLOATS_OF_SAMPLE = 256, 1024
+"""About so many values of each array are read, and at most so many floats of a sample are sent."""
+
+RELATIVE_TOLERANCE, SPREAD_TOLERANCE = 0.01, 0.05
+"""A rounding error is within these fractions of the value, and of its range over the samples."""
+
+NOISE = 1e-6
+"""A difference within this fraction of a typical value is always a rounding error."""
+
+OUTLIERS = 0.25
+"""The share of unequal values that may exceed the tolerance, as logarithms of tiny powers do."""
+
 
 def fingerprint_of(dataset: Any) -> Fingerprint:
-    """Return a data set's ``"length"``, and hashes of its first, middle and last sample.
+    """Return a data set's ``"length"``, and describe its first, middle and last sample.
 
-    ``"samples"`` covers all their values, and ``"labels"`` only single integers and texts. Each is
-    None if it is unknown. A hash is unknown if reading the samples twice gives other values, as
-    with random augmentation, which usually leaves the labels alone.
+    ``"samples"`` is a hash of all but their floats, which are in ``"floats"``. ``"labels"`` is a
+    hash of their single integers and texts. Each is None or absent if reading the samples twice
+    gives other values, as with random augmentation, which usually leaves the labels alone.
 
     A dictionary of data sets has their total length, and the fingerprint of each in ``"parts"``.
     """
@@ -41,10 +59,11 @@ def fingerprint_of(dataset: Any) -> Fingerprint:
             readings = [[dataset[i] for i in places] for _ in range(2)]
     except Exception:  # Its sampler may use other keys than numbers.
         return {"length": length, "samples": None}
-    found: Fingerprint = {"length": length}
-    for name, parts_of in (("samples", _bytes_of), ("labels", _labels_of)):
-        first, second = (digest(parts_of(reading)) for reading in readings)
-        found[name] = first if first == second else None
+    found: Fingerprint = {"length": length, "samples": None}
+    for describe in (_describe_values, _describe_labels):
+        first, second = map(describe, readings)
+        if first == second:
+            found |= first
     return found
 
 
@@ -54,6 +73,9 @@ def is_same_data(fingerprints: Sequence[Fingerprint]) -> bool:
     if any(one.keys() != parts[0].keys() for one in parts):
         return False
     if not all(is_same_data([one[name] for one in parts]) for name in parts[0]):
+        return False
+    floats = [one["floats"] for one in fingerprints if one.get("floats")]
+    if len(floats) == len(fingerprints) and not all(_is_close(floats[0], one) for one in floats):
         return False
     hashes = ({one.get(name) for one in fingerprints} for name in ("samples", "labels"))
     return len({one["length"] for one in fingerprints}) == 1 and all(
@@ -88,28 +110,75 @@ def _is_dictionary_of_data_sets(value: Any) -> bool:
     return all(isinstance(one, Dataset) or hasattr(one, "column_names") for one in value.values())
 
 
-def _labels_of(samples: list[Any]) -> Iterator[bytes]:
-    """Yield those fields of the samples that are a single integer or a text."""
+def _describe_labels(samples: list[Any]) -> Fingerprint:
+    """Hash those fields of the samples that are a single integer or a text."""
+    labels = []
     for sample in samples:
         fields = sample.values() if isinstance(sample, Mapping) else sample
         for field in fields if isinstance(sample, Mapping | list | tuple) else ():
             is_scalar = isinstance(field, torch.Tensor | np.generic) and not field.ndim
             if isinstance(value := field.item() if is_scalar else field, int | str):
-                yield from _bytes_of(value)
+                labels.append(value)
+    return {"labels": _hash(labels)}
 
 
-def _bytes_of(value: Any) -> Iterator[bytes]:
-    """Yield the numbers and texts in a sample. Floats are rounded, since processors differ."""
+def _describe_values(samples: list[Any]) -> Fingerprint:
+    """Encode each sample's floats, and hash the rest with the places of the floats."""
+    exact: list[object] = []
+    rows = []
+    for sample in samples:
+        values = [*_values_of(sample)]
+        exact += ["float" if isinstance(value, float) else value for value in values]
+        floats = [value for value in values if isinstance(value, float)]
+        stride = len(floats) // FLOATS_OF_SAMPLE + 1
+        finite = np.nan_to_num(floats[::stride]).clip(-1e38, 1e38)
+        rows.append(base64.b64encode(finite.astype("<f4").tobytes()).decode())
+    return {"samples": _hash(exact), "floats": rows}
+
+
+def _hash(values: Sequence[object]) -> str:
+    return digest(f"{value!s} ".encode(errors="replace") for value in values)
+
+
+def _values_of(value: Any) -> Iterator[object]:
+    """Yield the numbers and texts in a sample."""
     if isinstance(value, torch.Tensor | np.ndarray):
         flat = value.reshape(-1)
-        yield from _bytes_of(flat[:: max(1, len(flat) // 256)].tolist())
+        stride = len(flat) // VALUES_OF_ARRAY | 1  # An odd stride meets all columns.
+        yield from _values_of(flat[::stride].tolist())
     elif isinstance(value, Mapping):
         for key in sorted(value, key=str):
-            yield from _bytes_of(value[key])
+            yield from _values_of(value[key])
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from _bytes_of(item)
-    elif isinstance(value, float):
-        yield f"{value:.2g} ".encode()
+            yield from _values_of(item)
+    elif isinstance(value, float | np.floating):
+        yield float(value)
     elif isinstance(value, str | bytes | int | np.integer):
-        yield f"{value!s} ".encode(errors="replace")
+        yield value
+
+
+def _is_close(first: Sequence[str], second: Sequence[str]) -> bool:
+    """Return whether the floats of two machines' samples differ only by rounding."""
+    if first == second:
+        return True
+    ours = _decode(first)
+    theirs = _decode(second)
+    if ours.shape != theirs.shape:
+        return False
+    sizes = np.abs(ours)
+    tolerance = np.minimum(RELATIVE_TOLERANCE * sizes, SPREAD_TOLERANCE * np.ptp(ours, axis=0))
+    tolerance += NOISE * np.maximum(sizes, np.median(np.unique(sizes)))
+    errors = np.abs(ours - theirs)
+    # Equal pairs count once, so that padding cannot outvote the data.
+    pairs = np.stack([ours, theirs], axis=-1)
+    unequal = np.unique(pairs[errors > 0], axis=0)
+    outliers = np.unique(pairs[errors > tolerance], axis=0)
+    return len(outliers) <= OUTLIERS * len(unequal)
+
+
+def _decode(rows: Sequence[str]) -> NDArray[np.float64]:
+    """Return a matrix with a row for each sample; shorter samples are repeated to fill theirs."""
+    arrays = [np.frombuffer(base64.b64decode(row), "<f4") for row in rows]
+    width = max(map(len, arrays))
+    return np.array([np.resize(array, width) for array in arrays], np.float64)

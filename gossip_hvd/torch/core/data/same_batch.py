@@ -394,6 +394,9 @@ def _differences_of(
         if lengths[0] != lengths[1]:
             counts = f"{names[0]} has {lengths[0]} rows, and {names[1]} has {lengths[1]}"
             found[machine] = f"{start} {counts}. {SEED_ADVICE}"
-        elif not is_same_data([first.fingerprint, other.fingerprint]):
-            found[machine] = f"{start} {' and '.join(names)} have different rows. {SEED_ADVICE}"
+        elif setting("CHECKS") == "on" and not is_same_data([first.fingerprint, other.fingerprint]):
+            found[machine] = (
+                f"{start} {' and '.join(names)} have different rows. {SEED_ADVICE} If the "
+                'difference is harmless, add --data shared (data="shared").'
+            )
     return found
