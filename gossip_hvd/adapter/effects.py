@@ -158,10 +158,14 @@ def of_horovod(
         yield f"compression {given.compression} does not shrink {what} with {name}: {advice}."
     for argument in given.ignored:
         yield f"{argument} has no effect: gradients are averaged on the device that has them."
+    if given.summed and not needs.replicated:
+        yield (
+            f"op=Sum does not sum over nodes with {name}, only over the ranks of each node, so the "
+            "gradient is Horovod's divided by the number of nodes. For Horovod's step size, "
+            "multiply the loss by that number."
+        )
     if siblings:
         return
-    if given.summed and not needs.replicated:
-        yield f"op=Sum has no effect with {name}: {alone}. Scale the learning rate instead."
     if given.predivide != 1.0:
         yield f"gradient_predivide_factor has no effect: {alone}."
     if given.grouped:

@@ -32,6 +32,7 @@ from keras_models import (
 from launch import SLOWER
 from rank import Rank
 from ranks import ALONE, EQUAL_NODES, FEW_RANKS, UNEVEN, Job, on_ranks
+from warned import warned
 from which_keras import KERAS, KERAS_2
 
 import gossip_hvd.keras as hvd
@@ -259,7 +260,9 @@ def test_a_sum_counts_every_rank_once(me: Rank) -> None:
     for method in ("allreduce", "rounded_allreduce", "none"):
         weight = keras.Variable([0.0])
         optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(1.0), op=hvd.Sum, method=method)
-        apply(optimizer, [-keras.ops.ones(1)], [weight])
+        words = ["op=Sum does not sum over nodes"] if method == "none" else []
+        with warned(me, *words):
+            apply(optimizer, [-keras.ops.ones(1)], [weight])
         assert weight.numpy() == pytest.approx(hvd.node_size() if method == "none" else me.size)
 
 

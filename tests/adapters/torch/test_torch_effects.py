@@ -60,7 +60,6 @@ def test_fp16_halves_the_bytes_of_allreduce_and_gossip_names_wire_dtype(me: Rank
 @on_ranks(TWO_NODES)
 def test_an_argument_changes_weights_or_bytes_or_is_named_once(me: Rank) -> None:
     arguments = {
-        "Sum": {"op": hvd.Sum},
         "predivide": {"gradient_predivide_factor": 3.0},
         "wire_dtype": {"wire_dtype": "int8"},
     }
@@ -72,6 +71,14 @@ def test_an_argument_changes_weights_or_bytes_or_is_named_once(me: Rank) -> None
             acts = any(me.gather(now != sent or not torch.equal(weights, before)))
             expected = [True] * (me.rank == 0 and not acts)
             assert [word in text for text in warnings] == expected, (method, word)
+
+
+@on_ranks(TWO_NODES)
+def test_a_sum_that_leaves_out_other_nodes_is_named_once(me: Rank) -> None:
+    assert not outcome(me, method="allreduce", op=hvd.Sum)[2]
+    for method in ({"method": "crossover"}, OUTER):
+        warnings = outcome(me, **method, op=hvd.Sum)[2]
+        assert ["op=Sum does not sum" in text for text in warnings] == [True] * (me.rank == 0)
 
 
 @on_ranks(TWO_NODES)
