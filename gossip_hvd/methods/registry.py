@@ -37,7 +37,7 @@ def method_of(named: str | Method, beside: Sequence[str] = (), **options: Any) -
     Args:
         named: a name from ``METHODS`` or ``ALIASES``, or a method object, which is returned as is.
         beside: names of options that the caller takes itself; an error suggests them too.
-        options: the method's own options.
+        options: the method's own options. Those that it lacks go to its ``base``, if it has one.
 
     Returns:
         The method.
@@ -62,11 +62,18 @@ def method_of(named: str | Method, beside: Sequence[str] = (), **options: Any) -
         raise ConfigError("method 'sparse' is a recipe: say recipe='sparse'.")
     if kind is None:
         raise unknown("method", named, [*METHODS, *ALIASES])
-    known = [f.name for f in fields(kind)]
-    for name in options:
-        if name not in known:
-            raise unknown(f"option of method {named!r}", name, [*known, *beside] or ["(none)"])
-    return kind(**options)
+    defaults = {f.name: f.default for f in fields(kind)}
+    own = {name: value for name, value in options.items() if name in defaults}
+    others = {name: value for name, value in options.items() if name not in defaults}
+    base: Any = own.get("base", defaults.get("base"))
+    of_base = [f.name for f in fields(method_of(base))] if others and base else []
+    for name in others:
+        if name not in of_base:
+            known = {*defaults, *of_base, *beside}
+            raise unknown(f"option of method {named!r}", name, known or ["(none)"])
+    if others:
+        own["base"] = method_of(base, **others)
+    return kind(**own)
 
 
 def method_in(text: str) -> Method:

@@ -979,6 +979,19 @@ def test_methods_are_found_by_name(name: str) -> None:
     assert method_of(METHODS[name]()).name == name
 
 
+def test_the_options_of_a_base_are_given_by_name() -> None:
+    wanted = method_of("gossip_pga", base=Gossip("ring"), period=3)
+    assert method_of("gossip_pga", base="gossip", topology="ring", period=3) == wanted
+    assert method_of("gossip_pga", topology="ring", period=3) == wanted
+    assert method_of("pull", peers="shift") == method_of("pull", base=Crossover(peers="shift"))
+    with pytest.raises(ConfigError, match=r"'gossip_pga' 'topolgy'.*did you mean 'topology'"):
+        method_of("gossip_pga", topolgy="ring")
+    with pytest.raises(ConfigError, match=r"unknown option of method 'local_sgd' 'topology'"):
+        method_of("local_sgd", topology="ring")
+    with pytest.raises(ConfigError, match=r"\['topology'\] beside a method object"):
+        method_of("gossip_pga", base=Gossip(), topology="ring")
+
+
 def test_unknown_names_are_refused_with_the_nearest() -> None:
     with pytest.raises(ConfigError, match=r"unknown method 'crosover'.*did you mean 'crossover'"):
         method_of("crosover")
