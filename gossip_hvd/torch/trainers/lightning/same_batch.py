@@ -135,6 +135,7 @@ class SameBatchData:
         self._deferred = combined
         if combined.iterables is loaders[0] and can_defer(loaders[0]):
             combined.reset()  # It ends the workers.
+            fit_loop._data_fetcher.setup(None)  # Its teardown fails on a loader that was reset.
             self._rows = RowLoader(loaders[0])
             self._deferred = copy.copy(combined)
             self._deferred.flattened = [defer_loading(loaders[0])]
