@@ -485,6 +485,12 @@ class Engine:
         return bool(self.rounds.flying)
 
     @property
+    def unsent_bytes(self) -> int:
+        """Bytes of this rank that the round from backward has left for the step; 0 without one."""
+        early = self.rounds.early
+        return sum(chunk.nbytes for chunk in early.unadmitted) if early else 0
+
+    @property
     def weights_pending(self) -> bool:
         """Whether a round that is pending or under way changes more than gradients."""
         pending = range(self.number, self.scheduler.reductions)

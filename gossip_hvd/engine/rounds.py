@@ -222,7 +222,8 @@ class RoundRunner:
         """Start a flight without a chunk; ``on`` other values than the model's, if given."""
         (ctx, method), state = on or (self.ctx, self.method), state or self.state
         note = np.asarray(method.note(state, plan.number, context or Context()), np.float64)
-        if len(ctx.nodes) == 2 or not method.needs.segmented:  # Two plans mirror each other.
+        # The plans of two nodes mirror each other.
+        if ctx.bucket and (len(ctx.nodes) == 2 or method.has_common_peers(plan.number)):
             plan = ctx.with_joined_segments(plan)
         self.sequence += 1
         if on is None:  # Other means are no rounds of the method.

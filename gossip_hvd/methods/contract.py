@@ -298,6 +298,7 @@ class Method:
     name: ClassVar[str] = ""
     standard_mixing: ClassVar[bool] = True
     _needs_cover_mixing: ClassVar[bool] = True
+    _needs_cover_plan: ClassVar[bool] = True
 
     def __init_subclass__(cls, **options: Any) -> None:
         """As ``__eq__`` does to ``__hash__``, other arithmetic voids inherited declarations."""
@@ -307,6 +308,7 @@ class Method:
             return next(i for i, one in enumerate(cls.__mro__) if vars(one).keys() & names)
 
         cls._needs_cover_mixing = depth("needs") <= depth("apply", "message")
+        cls._needs_cover_plan = depth("needs") <= depth("plan")
         if depth("standard_mixing") > depth("apply", "message", "delegate"):
             cls.standard_mixing = False
 
@@ -356,6 +358,10 @@ class Method:
     def linear(self) -> bool:
         """Whether a round is X ← W X; a subclass that mixes in its own way must say so again."""
         return self.needs.linear and (self._needs_cover_mixing or self.standard_mixing)
+
+    def has_common_peers(self, number: int) -> bool:
+        """Whether a round treats all segments alike; a subclass that plans must say so again."""
+        return self._needs_cover_plan and not self.needs.segmented
 
     def when(self, number: int) -> Moment:
         """When the round runs: after the local step, or between the reduction and the step."""

@@ -30,6 +30,10 @@ class Delegating(Method):
         """``state``, with a new state of round ``number``'s method."""
         raise NotImplementedError
 
+    def has_common_peers(self, number: int) -> bool:
+        method, local = self.delegate(number)
+        return super().has_common_peers(number) and method.has_common_peers(local)
+
     def when(self, number: int) -> Moment:
         method, local = self.delegate(number)
         return method.when(local)

@@ -34,7 +34,7 @@ SURFACE = {
     *("cluster", "rank", "node_ranks", "siblings", "device"),
     # How far it is.
     *("state", "plan", "number", "pending", "reductions", "overdue", "in_step", "in_flight"),
-    *("alone", "defers", "weights_pending", "warming_up", "edits", "edited"),
+    *("alone", "defers", "weights_pending", "warming_up", "edits", "edited", "unsent_bytes"),
 }
 
 EXCEPTIONS = {"observe/": {"ctx", "scheduler"}}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import tempfile
 import threading
 
+import predict_tiny_models  # noqa: F401
 import pytest
 import torch
 from torch import nn

@@ -20,11 +20,11 @@ from types import ModuleType
 from typing import Any
 
 import numpy as np
+import predict_tiny_models  # noqa: F401
 from ranks import ADAPTERS, PATIENCE, Job
 from repeats import Case, half
 from which_keras import KERAS
 
-from gossip_hvd.engine import backward
 from gossip_hvd.job import session
 from gossip_hvd.transport import mpi
 
@@ -91,7 +91,6 @@ def main(folder: Path) -> None:
         importlib.import_module("torch._prims.rng_prims")  # torch.Generator needs it.
     # TensorFlow is imported before MPI starts: both contain hwloc, and a process can use only one.
     importlib.import_module(ADAPTERS[adapter][0])
-    backward.MIN_PREDICTED = 0  # The checks' tiny models stand for large ones.
     MPI = mpi.start()
     comm = MPI.COMM_WORLD.Dup()
     for entry in todo:

@@ -16,6 +16,7 @@ from launch import Outcome, launch
 PROGRAM = """
 import gc, os, sys, threading, time
 import quick_torch, torch
+import predict_tiny_models  # noqa: F401
 import gossip_hvd.torch as hvd
 from gossip_hvd.transport import mpi
 

@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 
+import predict_tiny_models  # noqa: F401
 import quick_torch  # noqa: F401
 import torch
 

@@ -18,6 +18,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+import predict_tiny_models  # noqa: F401
 import torch
 from repeats import half
 

@@ -8,6 +8,7 @@ import signal
 import sys
 import time
 
+import predict_tiny_models  # noqa: F401
 import quick_torch  # noqa: F401
 import torch
 import torch._prims.rng_prims  # torch.Generator needs it.

@@ -91,7 +91,8 @@ def missed_overlap(model: Mapping[str, Any], ranks: Sequence[RankTimes]) -> str:
     if unpredicted and not any(one.hidden for one in ranks):
         return (
             "No message travelled during backward: steps are not predicted if the loop changes "
-            "weights, single gradients or the learning rate between backward and step."
+            "weights, single gradients or the learning rate between backward and step, or if "
+            "the model is smaller than 128 KiB."
         )
     return ""
 

@@ -11,8 +11,10 @@ from unittest import mock
 
 import pytest
 import torch
+from installed import needs
 from rank import Rank
 from ranks import Job, on_ranks
+from warned import warned
 
 import gossip_hvd
 import gossip_hvd.torch as hvd
@@ -21,6 +23,7 @@ from gossip_hvd.buffer.layout import MIN_BUCKET
 from gossip_hvd.engine import backward
 from gossip_hvd.engine.progress import drive
 from gossip_hvd.errors import NotFiniteError
+from gossip_hvd.methods import Gossip, GossipPGA
 from gossip_hvd.torch.core.step.step_inputs import StepInputs
 from gossip_hvd.transport.estimator import LinkEstimator
 from gossip_hvd.transport.exchange import Exchange
@@ -154,6 +157,29 @@ def test_a_nan_in_a_bucket_names_its_node_and_segments(rank: Rank) -> None:
         model[5].bias.grad[-1] = torch.nan
     with pytest.raises(NotFiniteError, match="segment '0' to '11': values of node 1"):
         optimizer.step()
+
+
+def test_a_subclass_with_its_own_plan_keeps_its_segments_apart():
+    class Own(Gossip):
+        def plan(self, state, number, me):
+            return super().plan(state, number, me)
+
+    for kind, expected in ((Gossip, True), (Own, False)):
+        assert kind(topology="ring").has_common_peers(0) == expected
+        assert GossipPGA(base=kind(topology="ring")).has_common_peers(0) == expected
+
+
+@needs("torch", "2.1", "hooks that follow the accumulation")
+@on_ranks([Job(2)])
+def test_a_small_late_gradient_that_holds_back_its_bucket_is_reported(rank: Rank) -> None:
+    model = torch.nn.Sequential(torch.nn.Linear(50, 50))
+    optimizer = distributed(model, torch.optim.SGD(model.parameters(), 0.01), segments=1)
+    model[0].bias.register_post_accumulate_grad_hook(lambda _: None)
+    with warned(rank, "a later hook", "do not overlap with backward"):
+        for _ in range(30):
+            optimizer.zero_grad()
+            model(torch.ones(2, 50)).square().mean().backward()
+            optimizer.step()
 
 
 def move_weights(model, optimizer):

@@ -138,7 +138,7 @@ class Training:
         """The node has averaged its gradients."""
         self.model.end_of_backward()
         if self._early:
-            self._early.end()
+            self._early.end(self.model.engine.unsent_bytes)
         if self.parameters.resting:
             return
         self._find_leader()

@@ -177,7 +177,7 @@ class Predictions(ReadyGradients):
             lambda norms: self._measured.update(zip(fields, norms.tolist(), strict=True))
         )
 
-    def end(self) -> None:
+    def end(self, unsent_bytes: int) -> None:
         """Keep a few values, to see after the step whether it was regular."""
         measured, groups = sorted(self._norms), self._groups
         spread = measured[:: max(1, len(measured) // PROBED)]
@@ -190,7 +190,7 @@ class Predictions(ReadyGradients):
             one = self._inputs[i].sliced(0, VALUES).copied()
             self._probes[i] = one._replace(gradient=one.gradient.clone(), group=cloned(one.group))
         self._awaits_step, self._scale = True, None
-        super().end()
+        super().end(unsent_bytes)
         self._inputs = {}
 
     def _in_turn(self, fields: list[int]) -> list[int]:

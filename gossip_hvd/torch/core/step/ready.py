@@ -20,7 +20,7 @@ from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, flat
 from gossip_hvd.torch.core.step.predicted_step import Place
 
 NOT_READY = (
-    "most gradients are sparse, or not final before backward ends, as with a later hook on the "
+    "some gradients are sparse, or not final before backward ends, as with a later hook on the "
     "parameter, a block that is used twice in re-entrant checkpoints, or CPU offload"
 )
 
@@ -150,8 +150,8 @@ class ReadyGradients:
             self._events.add(fields, averaged)
         return fields
 
-    def end(self) -> None:
-        """Backward is over, and all is read."""
+    def end(self, unsent_bytes: int) -> None:
+        """Backward is over, and all is read; a field that was refused leaves its chunk unsent."""
         if self._device:  # The program must neither change nor free what is still being read.
             self._device.streams.join()
             self._events = None
@@ -162,7 +162,7 @@ class ReadyGradients:
         nbytes, refused = self._nbytes, self._refused
         if len(self._gradients) < len(nbytes):
             refused[NOT_READY] = sum(n for i, n in enumerate(nbytes) if i not in self._gradients)
-        blocked = refused and 2 * refused.total() > sum(nbytes)
+        blocked = refused and 2 * max(refused.total(), unsent_bytes) > sum(nbytes)
         self.blocked_by = refused.most_common(1)[0][0] if blocked else ""
         self._gradients, self._buckets, self._retried, self._refused = {}, {}, False, Counter()
 
