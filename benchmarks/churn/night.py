@@ -212,7 +212,7 @@ class Night:
 def main() -> None:
     """Run the night; the exit code is 0 if all that is expected has held."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--short", action="store_true", help="three faults, in eight minutes")
+    parser.add_argument("--short", action="store_true", help="three faults, in ten minutes")
     parser.add_argument("--out", type=Path, help="a new folder for the files of the run")
     asked = parser.parse_args()
     exit_on_sigterm()
