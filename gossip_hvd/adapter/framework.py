@@ -6,6 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from gossip_hvd.adapter.checks.checks import Checks
+from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.variables_overlap import BucketSource, UpdateRule
 from gossip_hvd.buffer.layout import Field
 from gossip_hvd.buffer.memory import Memory
 
@@ -52,6 +55,29 @@ ABSENT, SPARSE, DENSE = 0, 1, 2
 """Kinds of gradients; if ranks differ, the highest is used."""
 
 
+class BackwardOverlap(Protocol):
+    """Takes the place of ``Framework.average`` and ``run``, and sends buckets during backward."""
+
+    source: BucketSource
+
+    def expect_step(self, rule: Callable[[], UpdateRule]) -> None:
+        """Note that the next backward pass is followed by a step."""
+
+    def average(
+        self,
+        gradients: Mapping[int, Any],
+        variables: Mapping[int, Any],
+        how: NodeAverage,
+        rule: UpdateRule | None,
+    ) -> list[Any]:
+        """Average gradients, given by ascending position in the layout; a tape has no rule."""
+
+    def run(
+        self, action: Action, numbers: Sequence[Any], gradients: Mapping[int, Any]
+    ) -> dict[int, Any]:
+        """Call the action that finishes the round, as ``Framework.run`` does."""
+
+
 class Framework(Protocol):
     """What differs between TensorFlow and PyTorch as a backend of Keras."""
 
@@ -87,6 +113,16 @@ class Framework(Protocol):
 
     def average_number(self, number: Any, how: NodeAverage) -> Any:
         """One number averaged over the node."""
+
+    def overlap(
+        self,
+        model: Model,
+        checks: Checks,
+        memory: Memory,
+        variables: Sequence[Any],
+        how: NodeAverage,
+    ) -> BackwardOverlap:
+        """What sends these variables during backward; they are in the layout's order."""
 
     def read_again(self, memory: Memory) -> None:
         """Read the variables again; for an action of ``run`` that has changed them."""

@@ -138,7 +138,7 @@ def specified(**arguments: Any) -> dict[str, Any]:
 def choose(
     method: str | Method | None,
     options: dict[str, Any],
-    blocks: Callable[[Method], str] = lambda _: "only PyTorch's optimizers overlap with backward",
+    blocks: Callable[[Method], str] = lambda _: "",
 ) -> tuple[Method, EngineOptions, Start]:
     """What a user's arguments stand for, and what the first line of the run says of them.
 

@@ -19,12 +19,13 @@ from gossip_hvd.adapter import iterations
 from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.checks.one_model import TrainedWeights, sampled
 from gossip_hvd.adapter.effects import Arguments
-from gossip_hvd.adapter.framework import ABSENT, Framework, NodeAverage
+from gossip_hvd.adapter.framework import ABSENT, Action, BackwardOverlap, Framework, NodeAverage
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, run_all_pending
 from gossip_hvd.adapter.same_variables import agreed_layout, comparable
 from gossip_hvd.adapter.saved_layout import Rearranged, layout_of_state, warn_of_unmixed_copies
+from gossip_hvd.adapter.variables_overlap import UpdateRule, can_overlap
 from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.errors import ConfigError
@@ -71,6 +72,7 @@ class VariablesTraining:
         copies: the optimizer's own copies of the variables, which are mixed with them.
         named: the trained variables by name, without the copies.
         checks: compare the steps with those of other ranks.
+        overlap: sends buckets during backward; None if rounds begin after it.
     """
 
     def __init__(
@@ -123,6 +125,7 @@ class VariablesTraining:
         self._labels: list[str] = []
         self.named: dict[str, Any] = {}
         self.checks = Checks(self.model)
+        self.overlap: BackwardOverlap | None = None
         self._merged_at = self._equal_at = 0
         self._in_order = False
         self._differing: set[int] = set()  # gradients that only some ranks had
@@ -255,6 +258,11 @@ class VariablesTraining:
         self._layout, self._finders = layout, (finder, earlier)
         self.named = dict(list(by_name.items())[: len(named)])
         self.model.build(layout, self._memory)
+        self.overlap = None
+        if self.active and can_overlap(self.model):
+            self.overlap = self.framework.overlap(
+                self.model, self.checks, self._memory, ordered, self.how
+            )
         register(self)
 
     def take_layout_of(self, state: Mapping[str, Any]) -> bool:
@@ -290,13 +298,17 @@ class VariablesTraining:
         # Each rank may have them in another order.
         order = sorted(range(len(places)), key=places.__getitem__)
         how = self._named([places[i] for i in order], [variables[i] for i in order])
-        reduced = self.framework.average([gradients[i] for i in order], how)
-        averaged = dict(zip([places[i] for i in order], reduced, strict=True))
+        own = {places[i]: gradients[i] for i in order}
+        if self.overlap:
+            trained = dict(zip(places, variables, strict=True))
+            reduced = self.overlap.average(own, trained, how, self._update_rule())
+        else:
+            reduced = self.framework.average(list(own.values()), how)
+        averaged = dict(zip(own, reduced, strict=True))
         if self._acts_before:
-            assert self._memory is not None
             slots = self._used if self.model.method.hooks else (GRADIENTS,)
             given = averaged if GRADIENTS in self._used else {}
-            changed = self.framework.run(self._memory, slots, self._before_step, rate, given)
+            changed = self._run(slots, self._before_step, rate, given)
             averaged = {**averaged, **changed}
         elif not self._runs_rounds and self.model.session.terminator.follows_steps:
             assert self._memory is not None
@@ -373,8 +385,23 @@ class VariablesTraining:
         """
         slots = tuple(slot for slot in self._used if slot != GRADIENTS)
         if self.active and slots:
-            assert self._memory is not None
-            self.framework.run(self._memory, slots, self._after_step, numbers)
+            self._run(slots, self._after_step, numbers, {})
+
+    def _run(
+        self,
+        slots: Sequence[str],
+        action: Action,
+        numbers: Sequence[Any],
+        gradients: Mapping[int, Any],
+    ) -> dict[int, Any]:
+        assert self._memory is not None
+        if self.overlap:  # Its methods use one slot.
+            return self.overlap.run(action, numbers, gradients)
+        return self.framework.run(self._memory, slots, action, numbers, gradients)
+
+    def _update_rule(self) -> UpdateRule | None:
+        optimizer = self.optimizer()
+        return None if optimizer is None else optimizer._update_rule()
 
     def _named(self, places: Sequence[int], variables: Sequence[Any]) -> NodeAverage:
         """How to average the gradients of these variables, with groups as their positions."""

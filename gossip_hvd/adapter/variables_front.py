@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Mapping
+from dataclasses import astuple
 from typing import Any
 
 from gossip_hvd.adapter.checks.merged_model import checking_merge
 from gossip_hvd.adapter.front import Gossip
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.trust import Trust
 from gossip_hvd.adapter.variables import VariablesTraining
 from gossip_hvd.compat.old_members import forward
 
@@ -71,9 +73,17 @@ class VariablesGossip(Gossip):
         self.drain()
         return super().consensus_distance()
 
+    def state_dict(self, *, drain: bool = False) -> dict[str, Any]:  # noqa: D102 - inherits its text
+        state = super().state_dict(drain=drain)
+        if overlap := self._training.overlap:
+            state["prediction"] = [float(number) for number in astuple(overlap.source.trust)]
+        return state
+
     def load_state_dict(self, state: Mapping[str, Any]) -> None:  # noqa: D102 - inherits its text
         super().load_state_dict(state)
         self.merged = self.round == 0
+        if overlap := self._training.overlap:
+            overlap.source.trust = Trust.restored(state.get("prediction"))
 
     def _resuming(self) -> Model:
         """No step is skipped here, and a round that ran now would change the loaded weights."""

@@ -128,7 +128,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--framework",
         choices=("pytorch", "keras"),
-        help="only PyTorch, the default, overlaps with backward",
+        help="of the program; by default PyTorch",
     )
     flag = partial(add, action="store_const", const=True)
     flag("--equal-gradients", help="the script needs the same gradient on all nodes")
@@ -249,9 +249,9 @@ def _trainable_weights(given: argparse.Namespace) -> int | None:
     return count
 
 
-def _exact_gradients(weights: int, job: Job, speeds: Speeds, *, backward: bool) -> dict[str, Any]:
+def _exact_gradients(weights: int, job: Job, speeds: Speeds) -> dict[str, Any]:
     """Say whether so few weights are trained that all-reduce of float32 gradients may do."""
-    rows = _predictions(method_of("allreduce"), job, speeds, backward=backward)
+    rows = _predictions(method_of("allreduce"), job, speeds)
     step = min(one.seconds for one in rows if one.wire_dtype is None and one.timing != "awc")
     may_do = step <= (1 + EXACT_OVERHEAD) * job.compute
     verdict = (
@@ -340,9 +340,9 @@ def _with_bandwidth(speeds: Speeds, text: str | None) -> Speeds:
     return dataclasses.replace(speeds, bandwidth=Speeds.of_link(bits_per_second(text)).bandwidth)
 
 
-def _predictions(method: Method, job: Job, speeds: Speeds, *, backward: bool) -> list[Prediction]:
+def _predictions(method: Method, job: Job, speeds: Speeds) -> list[Prediction]:
     study = Study(method, job)
-    timings = study.all_timings if backward else study.timings
+    timings = study.all_timings
     return [study.predict(speeds, timing, wire) for timing in timings for wire in WIRE_DTYPES]
 
 
@@ -353,7 +353,7 @@ def _all_predictions(
     return [
         dataclasses.replace(one, method=name)
         for name, method in methods.items()
-        for one in _predictions(method, job, situation.speeds, backward=not situation.keras)
+        for one in _predictions(method, job, situation.speeds)
     ]
 
 
@@ -393,9 +393,7 @@ def _plain(verdict: Verdict, methods: Mapping[str, Method], job: Job) -> dict[st
     if situation.flat.nodes > 1:
         plain["one_machine"] = situation.one_machine(advice.row, advice.choice).plain()
     if verdict.trainable:
-        plain["exact_gradients"] = _exact_gradients(
-            verdict.trainable, job, situation.speeds, backward=not situation.keras
-        )
+        plain["exact_gradients"] = _exact_gradients(verdict.trainable, job, situation.speeds)
     return plain
 
 

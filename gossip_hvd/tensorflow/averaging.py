@@ -28,7 +28,7 @@ def average_gradients(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
         gradients = [tf.convert_to_tensor(g) for g in gradients]
     if how.weight != 1.0 or how.changing:
         weight = _weight(how)
-        gradients = [_scaled(gradient, weight) for gradient in gradients]
+        gradients = [scaled(gradient, weight) for gradient in gradients]
     result = list(gradients)
     if how.process_set is not None:
         dense = [i for i, g in enumerate(gradients) if not isinstance(g, tf.IndexedSlices)]
@@ -46,7 +46,7 @@ def average_gradients(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
             for i, gradient in zip(group, averaged, strict=True):
                 result[i] = gradient
     if how.factor != 1.0:
-        result = [_scaled(gradient, np.float64(how.factor)) for gradient in result]
+        result = [scaled(gradient, np.float64(how.factor)) for gradient in result]
     return result
 
 
@@ -154,7 +154,8 @@ def _weight(how: NodeAverage) -> Any:
     return tf.ensure_shape(read, [])
 
 
-def _scaled(gradient: Any, factor: Any) -> Any:
+def scaled(gradient: Any, factor: Any) -> Any:
+    """Return a dense or sparse gradient times a number."""
     if isinstance(gradient, tf.IndexedSlices):
         values = gradient.values * tf.cast(factor, gradient.dtype)
         return tf.IndexedSlices(values, gradient.indices, gradient.dense_shape)

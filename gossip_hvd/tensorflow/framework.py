@@ -1,9 +1,4 @@
-"""What the adapter needs of TensorFlow, above all to run a round in a training step.
-
-In a graph a round is one ``numpy_function``: its inputs are the variables' values after the local
-step, its outputs their new values. So the graph runs it between this step and the next, in any loop
-or condition, and with ``steps_per_execution``.
-"""
+"""What the adapter needs of TensorFlow."""
 
 from __future__ import annotations
 
@@ -11,16 +6,17 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import horovod.tensorflow as horovod
-import numpy as np
 import tensorflow as tf
-from tensorflow.python.ops import control_flow_util
 
+from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.framework import ABSENT, DENSE, SPARSE, Action, NodeAverage
+from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.variables_overlap import BucketSource
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Memory
-from gossip_hvd.errors import ConfigError
-from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.tensorflow.averaging import average_gradients, average_number
+from gossip_hvd.tensorflow.host_calls import refuse_strategy_and_xla, run_on_host
+from gossip_hvd.tensorflow.overlap import GraphOverlap
 from gossip_hvd.tensorflow.variable_memory import TensorFlowMemory, field_of, native
 
 
@@ -89,6 +85,18 @@ class TensorFlow:
         """One number averaged over the node."""
         return average_number(number, how)
 
+    def overlap(
+        self,
+        model: Model,
+        checks: Checks,
+        memory: Memory,
+        variables: Sequence[Any],
+        how: NodeAverage,
+    ) -> GraphOverlap:
+        """What sends these variables during backward; they are in the layout's order."""
+        assert isinstance(memory, TensorFlowMemory)
+        return GraphOverlap(BucketSource(model, checks, memory), memory)
+
     def read_again(self, memory: Memory) -> None:
         """Read the variables again; for an action of ``run`` that has changed them."""
         assert isinstance(memory, TensorFlowMemory)
@@ -103,71 +111,5 @@ class TensorFlow:
         gradients: Mapping[int, Any] | None = None,
     ) -> dict[int, Any]:
         """Call ``action``, now or when the graph comes to this point."""
-        refuse_strategy_and_xla()
         assert isinstance(memory, TensorFlowMemory)
-        tensors: list[Any] = [tf.convert_to_tensor(number) for number in numbers]
-        places: list[tuple[str, int]] = []
-        for slot in slots:
-            values = {i: v.read_value() for i, v in memory.variables(slot).items()}
-            if slot == GRADIENTS:
-                values = {i: tf.convert_to_tensor(g) for i, g in (gradients or {}).items()}
-            places += [(slot, i) for i in values]
-            tensors += values.values()
-
-        def body(*arrays: Any) -> list[Any]:
-            values: dict[str, dict[int, Any]] = {slot: {} for slot in slots}
-            for (slot, i), array in zip(places, arrays[len(numbers) :], strict=True):
-                values[slot][i] = array
-            memory.use_values(values)  # type: ignore[arg-type]
-            try:
-                action(*(float(number) for number in arrays[: len(numbers)]))
-                after = {slot: memory.values_of(slot) for slot in slots}
-            finally:
-                memory.use_variables()
-            return [after[slot][i] for slot, i in places]
-
-        results = _call(body, tensors, tensors[len(numbers) :])
-        changed: dict[int, Any] = {}
-        for (slot, i), value in zip(places, results, strict=True):
-            if slot == GRADIENTS:
-                changed[i] = value
-            else:
-                memory.variables(slot)[i].assign(value)
-        return changed
-
-
-def in_xla() -> bool:
-    """Whether what is being traced will be compiled by XLA."""
-    return not tf.executing_eagerly() and bool(
-        control_flow_util.GraphOrParentsInXlaContext(tf.compat.v1.get_default_graph())
-    )
-
-
-def refuse_strategy_and_xla() -> None:
-    """Refuse a training step that ``tf.distribute`` distributes too, or that XLA compiles.
-
-    Raises:
-        ConfigError: says what to do.
-    """
-    if tf.distribute.has_strategy():
-        raise ConfigError(
-            f"tf.distribute: {type(tf.distribute.get_strategy()).__name__} distributes this step, "
-            "and so would gossip_hvd. Use one of them: start one rank for each GPU, and build "
-            "model and optimizer outside strategy.scope()."
-        )
-    if in_xla():
-        raise ConfigError(
-            "XLA cannot compile this training step: gradients and weights leave the graph for "
-            "other ranks. Use model.compile(..., jit_compile=False), or tf.function without "
-            "jit_compile."
-        )
-
-
-def _call(body: Any, tensors: Sequence[Any], like: Sequence[Any]) -> list[Any]:
-    """Run ``body`` on tensors, now or in the graph; its results have the types of ``like``."""
-    if tf.executing_eagerly():
-        return [tf.convert_to_tensor(a) for a in body(*(np.asarray(t) for t in tensors))]
-    with tf.device("/cpu:0"):
-        results = tf.numpy_function(body, tensors, [t.dtype for t in like], stateful=True)
-    results = list(results) if isinstance(results, list | tuple) else [results] * bool(like)
-    return [tf.ensure_shape(r, t.shape) for r, t in zip(results, like, strict=True)]
+        return run_on_host(memory, slots, action, numbers, gradients or {})

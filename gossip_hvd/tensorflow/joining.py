@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from gossip_hvd.adapter.checks.sampling import spread
-from gossip_hvd.adapter.framework import ABSENT
+from gossip_hvd.adapter.framework import ABSENT, Framework
 from gossip_hvd.adapter.iterations import STOP, follow_stop
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.adapter.variables import VariablesTraining, trainings
@@ -61,8 +61,14 @@ def announce(
     # the arithmetic of others into the update, and rounds differently if they have a second reader.
     computed = [getattr(g, "values", g) for g in gradients if g is not None]
     matrices = [g for g in computed if (g.shape.rank or 0) > 1]
-    values = [tf.reshape(g, [-1])[:1] for g in spread(matrices or computed, AWAITED)]
-    with tf.device("/cpu:0"):
+    values, before = [], []
+    if training.overlap:  # The buckets leave after the announcement.
+        before = import_module("gossip_hvd.tensorflow.graphs").start_of_backward(
+            matrices or computed
+        )
+    else:
+        values = [tf.reshape(g, [-1])[:1] for g in spread(matrices or computed, AWAITED)]
+    with tf.control_dependencies(before), tf.device("/cpu:0"):
         tf.numpy_function(lambda *_: np.int64(operations.step(step)), values, tf.int64, True)
 
 
@@ -101,13 +107,7 @@ def _repeater(step: str, *, in_graph: bool) -> Callable[[], object]:
     where, with_loss, kinds = how
     if where == AGAIN:
         raise _refusal("one graph applies that optimizer several times", "Use a loop in the graph")
-    framework = training.framework
     given = [(v, k) for v, k in zip(training.named.values(), kinds, strict=True) if k != LEFT_OUT]
-
-    def zeros(variable: Any, kind: int) -> Any:
-        if getattr(variable, "overwrite_with_gradient", False):  # a scale of float8
-            return variable + 0
-        return None if kind == ABSENT else framework.of_kind(kind, None, variable)
 
     def repeat(gradients: list[Any], loss: Any) -> None:
         if int(with_loss):
@@ -118,7 +118,19 @@ def _repeater(step: str, *, in_graph: bool) -> Callable[[], object]:
     run = (
         repeat if where == EAGER else import_module("tensorflow").function(repeat, autograph=False)
     )
-    return lambda: run([zeros(v, int(kind)) for v, kind in given], optimizer._last_loss())
+
+    def follow() -> None:
+        if training.overlap:
+            training.overlap.source.is_following = True
+        run([_zeros(training.framework, v, int(kind)) for v, kind in given], optimizer._last_loss())
+
+    return follow
+
+
+def _zeros(framework: Framework, variable: Any, kind: int) -> Any:
+    if getattr(variable, "overwrite_with_gradient", False):  # a scale of float8
+        return variable + 0
+    return None if kind == ABSENT else framework.of_kind(kind, None, variable)
 
 
 def _refusal(reason: str, remedy: str) -> ConfigError:

@@ -31,7 +31,8 @@ from gossip_hvd.job import session
 from gossip_hvd.job.notices import Start
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.support import why_no_tape
-from gossip_hvd.tensorflow.framework import TensorFlow, refuse_strategy_and_xla
+from gossip_hvd.tensorflow.framework import TensorFlow
+from gossip_hvd.tensorflow.host_calls import refuse_strategy_and_xla
 from gossip_hvd.tensorflow.joining import announce
 from gossip_hvd.tensorflow.keras.arguments import node_average
 from gossip_hvd.tensorflow.keras.checked_steps import taped
@@ -94,10 +95,10 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
             it with ``timing="delayed"``.
             ``"decentralized"`` is gossip with three peers in 4 bits, after 25 steps of all-reduce.
             ``"sparse"`` sends 250 times fewer bytes, or as its option ``compression_ratio`` says.
-        timing: when nodes communicate. ``"blocking"`` (``"atc"``), the default, does so inside the
-            step. ``"delayed"`` (``"awc"``) overlaps communication with the next step, and mixes one
-            step late. ``"auto"`` measures the first steps and chooses. ``"backward"`` is for
-            ``gossip_hvd.torch``, and blocks here.
+        timing: when nodes communicate. ``"backward"``, the default, overlaps communication with
+            the backward pass. ``"blocking"`` (``"atc"``) communicates after it. ``"delayed"``
+            (``"awc"``) overlaps communication with the next step, and mixes one step late.
+            ``"auto"`` measures the first steps and chooses.
         wire_dtype: quantization of the weights that gossip sends: ``"int8"``, ``"int6"``,
             ``"int4"``, ``"bfloat16"``, ``"float16"``, or ``"auto"`` to measure and choose. By
             default they travel as they are. ``"int4+int8"`` is for weights and optimizer state.
@@ -222,8 +223,9 @@ def _results_of_the_node(training: VariablesTraining, averaged: list[Any]) -> li
 
     A round blocks one of TensorFlow's threads, and the operations that are queued for this thread.
     If an all-reduce were among them, another rank that waits for it would never begin its round.
+    A round that has begun during backward must not hold up the rest of backward either.
     """
-    if training.how.process_set is None or tf.executing_eagerly():
+    if (training.how.process_set is None and not training.overlap) or tf.executing_eagerly():
         return []
     return [t for t in tf.nest.flatten(averaged, expand_composites=True) if t is not None]
 

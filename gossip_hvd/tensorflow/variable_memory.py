@@ -13,9 +13,11 @@ from typing import Any
 
 import numpy as np
 import tensorflow as tf
+from tensorflow.python.eager import context
 
+from gossip_hvd.adapter.variables_overlap import buckets_of
 from gossip_hvd.buffer.layout import ALIGN, Field, Layout
-from gossip_hvd.buffer.memory import PlainMemory
+from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
@@ -25,6 +27,9 @@ NAMES = ("float16", "float32", "float64", "bfloat16")
 
 COMPLEX = {"complex64": "float32", "complex128": "float64"}
 """Complex dtypes, and those of their real and imaginary parts."""
+
+PACKED = 1 << 17
+"""Bytes from which a field is not packed with others, since that copies it once more."""
 
 
 def field_of(name: str, variable: Any) -> Field:
@@ -50,6 +55,74 @@ def native(variable: Any) -> Any:
     return variable if isinstance(variable, tf.Variable) else variable.value
 
 
+def temporary_copy(variable: Any) -> Any:
+    """Return the handle of a copy of a variable, which each run of the graph makes and frees."""
+    with tf.device(variable.device):
+        handle = tf.raw_ops.VarHandleOp(
+            dtype=variable.dtype, shape=variable.shape, shared_name=context.anonymous_name()
+        )
+        tf.raw_ops.AssignVariableOp(resource=handle, value=variable.read_value())
+    return handle
+
+
+class Pack:
+    """Fields of one dtype that leave a graph as one tensor, and come back as one.
+
+    Args:
+        layout: gives the fields their addresses.
+        variables: those of the fields, by ascending position in the layout.
+    """
+
+    def __init__(self, layout: Layout, variables: Mapping[int, Any]) -> None:
+        self.fields = tuple(variables)
+        self.dtype = variables[self.fields[0]].dtype
+        self._shapes = [tuple(variable.shape) for variable in variables.values()]
+        self._sizes = [math.prod(shape) for shape in self._shapes]
+        self._shape = self._shapes[0] if len(variables) == 1 else (sum(self._sizes),)
+        self._numpy_dtype = dtype_of(self.dtype.name)
+        # The layout has padding between some fields, and the tensor has none.
+        self._runs: list[slice] = []
+        for i in self.fields:
+            start = layout.offsets[i]
+            stop = start + layout.fields[i].nbytes
+            if self._runs and self._runs[-1].stop == start:
+                start = self._runs.pop().start
+            self._runs.append(slice(start, stop))
+        self._nbytes = sum(run.stop - run.start for run in self._runs)
+
+    def join(self, tensors: Mapping[int, Any]) -> Any:
+        """Return the pack's tensor, given those of its fields."""
+        dense = [tf.cast(tf.convert_to_tensor(tensors[i]), self.dtype) for i in self.fields]
+        if len(dense) == 1:
+            return dense[0]
+        return tf.concat([t if t.shape.rank == 1 else tf.reshape(t, [-1]) for t in dense], 0)
+
+    def split(self, tensor: Any) -> dict[int, Any]:
+        """Return the tensors of the fields, given the pack's."""
+        tensor = tf.ensure_shape(tensor, self._shape)
+        parts = tf.split(tensor, self._sizes) if len(self.fields) > 1 else [tensor]
+        return {
+            i: part if part.shape.rank == len(shape) else tf.reshape(part, shape)
+            for i, part, shape in zip(self.fields, parts, self._shapes, strict=True)
+        }
+
+    def write(self, flat: Bytes, values: Array) -> None:
+        """Copy the pack's values to their addresses."""
+        source, start = values.ravel().view(np.uint8), 0
+        for run in self._runs:
+            stop = start + run.stop - run.start
+            flat[run] = source[start:stop]
+            start = stop
+
+    def read(self, flat: Bytes) -> Array:
+        """Return a copy of the pack's values; it is aligned, or TensorFlow would copy it again."""
+        raw = np.empty(self._nbytes + ALIGN, np.uint8)
+        start = -raw.ctypes.data % ALIGN
+        copy = raw[start : start + self._nbytes]
+        np.concatenate([flat[run] for run in self._runs], out=copy)
+        return copy.view(self._numpy_dtype).reshape(self._shape)
+
+
 class TensorFlowMemory(PlainMemory):
     """A flat array for each slot, filled from variables and copied back; see ``buffer.memory``.
 
@@ -59,34 +132,44 @@ class TensorFlowMemory(PlainMemory):
     """
 
     def __init__(self, layout: Layout, variables: Mapping[str, Sequence[Any]]) -> None:
-        self._variables = {s: [_native_or_none(v) for v in vs] for s, vs in variables.items()}
-        shapes = [tuple(v.shape) for v in self._variables[WEIGHTS]]
-        super().__init__()
-        self._places: dict[str, list[Array]] = {}
-        for slot in variables:
-            flat = self[slot] = np.zeros(layout.nbytes, np.uint8)
-            self._places[slot] = [
-                flat[start : start + f.nbytes].view(_dtype(v)).reshape(shape)
-                for f, start, v, shape in zip(
-                    layout.fields, layout.offsets, self._variables[WEIGHTS], shapes, strict=True
-                )
-            ]
-        self._given: dict[str, Mapping[int, Array]] = {}
-        self._current: set[str] = set()
-        self._changed: set[str] = set()
+        super().__init__({slot: np.zeros(layout.nbytes, np.uint8) for slot in variables})
+        self._layout = layout
+        self._variables = {
+            slot: {i: native(v) for i, v in enumerate(listed) if v is not None}
+            for slot, listed in variables.items()
+        }
+        self._bucket_of = {i: bucket for bucket in buckets_of(layout) for i in bucket}
+        self._packs: dict[tuple[int, ...], Pack] = {}
+        self.use_variables()
+
+    def packs(self, fields: Iterable[int]) -> list[Pack]:
+        """Group fields, given in ascending order: in a graph, the small ones of each bucket."""
+        groups: dict[object, list[int]] = {}
+        is_eager = tf.executing_eagerly()
+        for i in fields:
+            is_alone = is_eager or self._layout.fields[i].nbytes >= PACKED
+            key = i if is_alone else (self._bucket_of[i], self._variables[WEIGHTS][i].dtype)
+            groups.setdefault(key, []).append(i)
+        return [self._pack(*group) for group in groups.values()]
+
+    def _pack(self, *fields: int) -> Pack:
+        if fields not in self._packs:
+            variables = {i: self._variables[WEIGHTS][i] for i in fields}
+            self._packs[fields] = Pack(self._layout, variables)
+        return self._packs[fields]
 
     def load(self, slots: Iterable[str]) -> None:
         """Copy the variables into the flat bytes, unless they are there already."""
         for slot in slots:
-            if slot in self._current:
+            if slot in self._current or not (slot in self._given or self._variables[slot]):
                 continue
-            # The caller may be tracing a graph, but the variables must be read now.
-            with tf.init_scope():
-                for place, source in self._sources(slot):
-                    if source is None:
-                        place[...] = 0
-                    else:
-                        np.copyto(place, source)
+            values = self._given[slot] if slot in self._given else self._values_now(slot)
+            if values is not self._staged.get(slot):
+                for pack, array in values.items():
+                    pack.write(self[slot], array)
+            for i in set(self._bucket_of).difference(*(pack.fields for pack in values)):
+                start = self._layout.offsets[i]
+                self[slot][start : start + self._layout.fields[i].nbytes] = 0
             if slot in self._given:
                 self._current.add(slot)
 
@@ -98,7 +181,7 @@ class TensorFlowMemory(PlainMemory):
                 continue
             with tf.init_scope():
                 for i, variable in self.variables(slot).items():
-                    variable.assign(_aligned_copy(self._places[slot][i]))
+                    variable.assign(self._pack(i).read(self[slot]))
 
     @property
     def readable(self) -> bool:
@@ -107,66 +190,45 @@ class TensorFlowMemory(PlainMemory):
 
     def variables(self, slot: str) -> dict[int, Any]:
         """TensorFlow's variables of a slot, by position in the layout."""
-        return {i: v for i, v in enumerate(self._variables[slot]) if v is not None}
+        return self._variables[slot]
 
-    def use_values(self, values: dict[str, Mapping[int, Array]]) -> None:
+    def read_variables(self, slot: str) -> dict[int, Any]:
+        """Return their values as tensors."""
+        return {i: variable.read_value() for i, variable in self._variables[slot].items()}
+
+    def stage(self, slot: str, values: Mapping[Pack, Array]) -> None:
+        """Copy a bucket into the flat bytes now, during backward; any thread may call."""
+        for pack, array in values.items():
+            pack.write(self[slot], array)
+        self._staged.setdefault(slot, {}).update(values)
+
+    def use_values(self, values: dict[str, dict[Pack, Array]] | None) -> None:
         """Work on these values in place of the variables, until ``use_variables``.
 
         Args:
-            values: by slot and position in the layout.
+            values: by slot; None for those that were given to ``stage``.
         """
-        self._given = values
-        self._current.clear()
-        self._changed.clear()
+        self._given = dict(self._staged) if values is None else values
 
     def read_again(self) -> None:
         """Replace the values given to ``use_values`` by those that the variables have now."""
-        with tf.init_scope():
-            for slot in self._given.keys() - {GRADIENTS}:
-                found = {i: np.asarray(v.read_value()) for i, v in self.variables(slot).items()}
-                self._given[slot] = found
+        for slot in self._given.keys() - {GRADIENTS}:
+            with tf.init_scope():
+                now = self.read_variables(slot)
+                self._given[slot] = {pack: np.asarray(pack.join(now)) for pack in self._given[slot]}
         self._current.clear()
 
-    def values_of(self, slot: str) -> dict[int, Array]:
-        """The present values of a slot that was given to ``use_values``."""
-        given = self._given[slot]
-        if slot not in self._changed:
-            return dict(given)
-        return {i: _aligned_copy(self._places[slot][i]) for i in given}
+    def values_of(self, slot: str, pack: Pack) -> Array:
+        """The present values of a pack that was given to ``use_values``."""
+        return pack.read(self[slot]) if slot in self._changed else self._given[slot][pack]
 
     def use_variables(self) -> None:
         """Work on the variables again."""
         self._given = {}
-        self._current.clear()
-        self._changed.clear()
+        self._staged: dict[str, dict[Pack, Array]] = {}
+        self._current: set[str] = set()
+        self._changed: set[str] = set()
 
-    def _sources(self, slot: str) -> Iterable[tuple[Array, Array | None]]:
-        """Each place of a slot with the values that belong there, None for zeros."""
-        places = self._places[slot]
-        if slot in self._given:
-            given = self._given[slot]
-            return ((place, given.get(i)) for i, place in enumerate(places))
-        variables = self._variables[slot]
-        if not any(v is not None for v in variables):
-            return ()
-        return (
-            (place, None if v is None else np.asarray(v.read_value()))
-            for place, v in zip(places, variables, strict=True)
-        )
-
-
-def _native_or_none(variable: Any) -> Any:
-    return None if variable is None else native(variable)
-
-
-def _dtype(variable: Any) -> np.dtype[Any]:
-    return dtype_of(variable.dtype.name)
-
-
-def _aligned_copy(values: Array) -> Array:
-    """A copy that TensorFlow can use as it is; it copies arrays that are not aligned."""
-    raw = np.empty(values.nbytes + ALIGN, np.uint8)
-    start = -raw.ctypes.data % ALIGN
-    copy = raw[start : start + values.nbytes].view(values.dtype).reshape(values.shape)
-    np.copyto(copy, values)
-    return copy
+    def _values_now(self, slot: str) -> dict[Pack, Array]:
+        with tf.init_scope():  # The caller may be tracing a graph.
+            return {self._pack(i): np.asarray(t) for i, t in self.read_variables(slot).items()}

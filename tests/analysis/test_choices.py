@@ -91,7 +91,7 @@ def test_auto_and_plan_choose_the_same_row_of_gossip(transfer: float, backward: 
         (5.0, "", "sparse"),
         (1.4, "--local 1 --compute-ms 250", "delayed-int4"),
         (0.6, "--round-trip 200ms", "delayed"),
-        (0.6, "--framework keras", "int8"),
+        (0.6, "--framework keras", "default"),
         (0.6, "--equal-gradients", "accurate"),
         (4.0, "--nodes 64", "accurate-4"),
         (50.0, "--nodes 16", "sparse"),

@@ -68,7 +68,7 @@ def recommend(
         job: its nodes, its model and its computation.
         speeds: of the cluster.
         equal_gradients: whether all nodes must step with the same gradient.
-        backward: whether communication can overlap with backward; False for Keras.
+        backward: whether communication can overlap with backward.
 
     Returns:
         The choice, the arguments that make it, and the reason with the cost in accuracy.

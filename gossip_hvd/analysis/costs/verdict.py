@@ -154,7 +154,7 @@ class Situation:
     def _recommend(self, job: Job) -> Advice:
         rows = suitable(job.nodes, equal_gradients=self.equal_gradients)
         rows = [row for row in rows if self.only in (None, row.name)]
-        return best_of(rows, job, self.speeds, backward=not self.keras)
+        return best_of(rows, job, self.speeds, backward=True)
 
     def _under_run(self, advice: Advice, job: Job) -> Iterator[tuple[Choice, Prediction]]:
         """Yield the rows of an advice, the sparse recipe's with the ratio that ``run`` takes."""

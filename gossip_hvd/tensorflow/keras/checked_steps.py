@@ -371,7 +371,13 @@ def _call_if(
             _call(checks, function, tensors())
         return
     tf = import_module("tensorflow")
-    done = tf.cond(due, lambda: _call(checks, function, tensors()), lambda: tf.constant(False))
+    # TensorFlow visits every operation of an inlined branch, also in steps that do not take it.
+    branch = tf.function(
+        lambda: _call(checks, function, tensors()),
+        autograph=False,
+        experimental_attributes={"_noinline": True},
+    )
+    done = tf.cond(due, branch, lambda: tf.constant(False))
     # A branch that reads variables keeps its order only with their writes. This stateful operation
     # makes later calls of Python wait for it too.
     with tf.control_dependencies([done]), tf.device("/cpu:0"):
@@ -380,7 +386,7 @@ def _call_if(
 
 def _in_xla() -> bool:
     """Whether XLA compiles this update, which a program may do apart from its tape."""
-    return framework().tracing() and import_module("gossip_hvd.tensorflow.framework").in_xla()
+    return framework().tracing() and import_module("gossip_hvd.tensorflow.host_calls").in_xla()
 
 
 def _dtype(variable: Any) -> Any:

@@ -16,10 +16,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any
 
-import keras
-
 from gossip_hvd.adapter.variables import VariablesTraining, Wrapping, constrain
 from gossip_hvd.adapter.variables_front import VariablesGossip, front_of, training_of
+from gossip_hvd.adapter.variables_overlap import UpdateRule
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods.plan import WEIGHTS
@@ -29,6 +28,7 @@ from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.checked_steps import checked
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
 from gossip_hvd.tensorflow.keras.nesting import rate_of
+from gossip_hvd.tensorflow.keras.prediction import update_rule_of
 from gossip_hvd.tensorflow.keras.steps import COMPUTING, STEPS, Keras3Step, plain_copy
 from gossip_hvd.tensorflow.keras.unaveraged import step_of, stepping
 from gossip_hvd.tensorflow.keras.versions import ops, version_of
@@ -37,6 +37,7 @@ from gossip_hvd.tensorflow.keras.weight_copies import (
     needs_its_weights_kept,
     refuse_overwriting,
 )
+from gossip_hvd.tensorflow.keras.xla import defer_step, run_update, split_if_compiled
 
 
 def distribute(optimizer: Any, wrapping: Wrapping) -> None:
@@ -59,6 +60,7 @@ def distribute(optimizer: Any, wrapping: Wrapping) -> None:
     }
     if step is Keras3Step:
         members["apply"] = framework().untraced(Keras3Step.apply)
+        members["_expect_step"] = framework().untraced(Distributed._expect_step)
     else:
         members |= {name: framework().untraced(getattr(step, name)) for name in COMPUTING}
         # Keras 2 saves a class under its public name only if it does not inherit this.
@@ -118,6 +120,8 @@ class Distributed(_Base):  # type: ignore[misc]
         copy_without_job = not hasattr(self, "gossip") and not session.is_initialized()
         if stepping.get() is self or copy_without_job:
             return update(grads, variables)
+        if defer_step(self, update, grads, variables):
+            return None
         with step_of(self):
             variables = self._build_for(variables)
             self.begin()
@@ -134,7 +138,7 @@ class Distributed(_Base):  # type: ignore[misc]
             def with_averaged(averaged: list[Any]) -> Any:
                 found = dict(zip(places, averaged, strict=True))
                 every = [found.get(i, g) for i, g in enumerate(grads)]
-                step = functools.partial(update, every, variables)
+                step = functools.partial(run_update, self, update, every, variables)
                 return checked(self._gossip_adapter, self, step, every, variables, grads)
 
             trained = [variables[i] for i in places]
@@ -150,6 +154,15 @@ class Distributed(_Base):  # type: ignore[misc]
         self._gossip_adapter.exchange(*rate, *([] if loss is None else [loss]))
         if WEIGHTS in self.gossip.method.writes:
             constrain(variables)
+
+    def _update_rule(self) -> UpdateRule:
+        return update_rule_of(self)
+
+    def _expect_step(self) -> None:
+        """Let the next backward pass send buckets, since this optimizer will step after it."""
+        training = self._gossip_adapter if hasattr(self, "gossip") else None
+        if training and training.overlap and not training.model.ended:
+            training.overlap.expect_step(self._update_rule)
 
     def _rate(self) -> list[Any]:
         """The learning rate, if the method needs it; else nothing."""
@@ -313,5 +326,4 @@ def deep_copy(original: Any) -> Any:
 def _pass_on(wrapping: Wrapping | None, model: Any) -> None:
     if wrapping is not None and getattr(model, "optimizer", None) is not None:
         distribute(model.optimizer, wrapping)
-        if keras.backend.backend() == "tensorflow":
-            model.jit_compile = False
+        split_if_compiled(model)

@@ -99,10 +99,10 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
             ``timing="delayed"``, also if ``"auto"`` chooses that, it sends 4 bits instead of 7.
             ``"decentralized"`` is gossip with three peers in 4 bits, after 25 steps of all-reduce.
             ``"sparse"`` sends 250 times fewer bytes, or as its option ``compression_ratio`` says.
-        timing: when nodes communicate. ``"blocking"`` (``"atc"``), the default, does so inside the
-            step. ``"delayed"`` (``"awc"``) overlaps communication with the next step, and mixes one
-            step late. ``"auto"`` measures the first steps and chooses. ``"backward"`` is for
-            ``gossip_hvd.torch``, and blocks here.
+        timing: when nodes communicate. ``"backward"``, the default, overlaps communication with
+            the backward pass. ``"blocking"`` (``"atc"``) communicates after it. ``"delayed"``
+            (``"awc"``) overlaps communication with the next step, and mixes one step late.
+            ``"auto"`` measures the first steps and chooses.
         wire_dtype: quantization of the weights that gossip sends: ``"int8"``, ``"int6"``,
             ``"int4"``, ``"bfloat16"``, ``"float16"``, or ``"auto"`` to measure and choose. By
             default they travel as they are. ``"int4+int8"`` is for weights and optimizer state.

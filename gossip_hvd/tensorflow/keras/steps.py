@@ -51,6 +51,18 @@ def plain_copy(original: Any, memo: dict[int, Any]) -> Any:
     return copy._reconstruct(original, memo, *original.__reduce_ex__(4))  # type: ignore[attr-defined]
 
 
+def _sum_over_replicas(optimizer: Any, method: Any, pairs: Any) -> Any:
+    """Call Keras's sum over ``tf.distribute``'s one replica, unless the step overlaps.
+
+    It changes no value, but it is one operation, so each update would wait for all gradients.
+    """
+    functions = method, getattr(optimizer, "gradient_aggregator", method)
+    modules = [getattr(one, "__module__", "") for one in functions]
+    is_stock = all(name.startswith(("keras.", "tf_keras.")) for name in modules)
+    overlaps = hasattr(optimizer, "gossip") and optimizer._gossip_adapter.overlap
+    return list(pairs) if is_stock and overlaps else method(pairs)
+
+
 class Keras3Step(_Base):  # type: ignore[misc]
     """For Keras 3, whose optimizers accumulate gradients and unscale them themselves."""
 
@@ -97,6 +109,9 @@ class Keras3Step(_Base):  # type: ignore[misc]
         last = ops.equal((self._passes_made() + 1) % passes, 0)
         return ops.cond(last, of_all_passes, lambda: dense)
 
+    def _all_reduce_sum_gradients(self, grads_and_vars: Any) -> Any:
+        return _sum_over_replicas(self, super()._all_reduce_sum_gradients, grads_and_vars)
+
     def _passes_made(self) -> Any:
         return self._iterations if RELEASE >= (3, 5) else self.iterations
 
@@ -124,6 +139,7 @@ class Keras3Step(_Base):  # type: ignore[misc]
     def scale_loss(self, loss: Any) -> Any:
         """Keras's ``scale_loss``, the only method that is given the loss."""
         self._note_loss(loss)
+        self._expect_step()
         return super().scale_loss(loss)
 
     def stateless_apply(self, *args: Any, **kwargs: Any) -> NoReturn:
@@ -179,6 +195,13 @@ class Keras2Step(_Base):  # type: ignore[misc]
 
         ops.cond(count.assign_add(1) >= passes, last, earlier)
         return self.iterations
+
+    def aggregate_gradients(self, grads_and_vars: Any) -> Any:
+        """Keras's sum over replicas; legacy optimizers have the next method for it."""
+        return _sum_over_replicas(self, super().aggregate_gradients, grads_and_vars)
+
+    def _aggregate_gradients(self, grads_and_vars: Any) -> Any:
+        return _sum_over_replicas(self, super()._aggregate_gradients, grads_and_vars)
 
     def accumulators(self, variables: Sequence[Any]) -> list[Any]:
         """The number of passes since the last update, then each variable's sum of gradients."""

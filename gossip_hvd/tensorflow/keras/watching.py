@@ -50,6 +50,7 @@ from gossip_hvd.tensorflow.keras.versions import (
     ops,
     version_of,
 )
+from gossip_hvd.tensorflow.keras.xla import split_if_compiled, undo_split
 
 USES = ("evaluate", "predict", "save", "save_weights", "export")
 """Methods by which a program uses a trained model."""
@@ -87,7 +88,7 @@ def _watch(version: Keras3) -> None:
     _wrap(callbacks, "on_train_begin", before=surround_callbacks, after=_report_length)
     _wrap(model, "load_weights", after=_replaced)
     _wrap(model, "set_weights", after=_set)
-    _wrap(model, "compile", after=_keep_outside_xla)
+    _wrap(model, "compile", after=_after_compile)
     _wrap(model, "train_on_batch", before=_before_batch)
     _wrap(model, "compile_from_config", after=compiled_from)
     model.get_compile_config = with_wrapping(model.get_compile_config)
@@ -100,6 +101,8 @@ def _watch(version: Keras3) -> None:
     if isinstance(version, Keras2):
         _watch_keras_2(version)
         return
+    if keras.backend.backend() == "torch":
+        _wrap(callbacks, "on_train_batch_begin", after=_expect_step)
     for kind in (keras.optimizers.LossScaleOptimizer, *MULTI):
         _wrap(kind, "build", after=mark_held)
     _wrap(keras.optimizers.Optimizer, "apply", after=framework().untraced(check_step))
@@ -176,8 +179,9 @@ def _wrap(
     setattr(kind, name, method)
 
 
-def _keep_outside_xla(model: Any, *args: Any, **kwargs: Any) -> None:
-    """Set ``jit_compile`` to False unless the user has set it: XLA cannot compile an exchange."""
+def _after_compile(model: Any, *args: Any, **kwargs: Any) -> None:
+    """Turn XLA off unless the user has asked for it: a compiled backward overlaps nothing."""
+    undo_split(model)
     chosen = kwargs.get("jit_compile", "auto") != "auto"
     if _distributed_in(model) and not chosen and keras.backend.backend() == "tensorflow":
         model.jit_compile = False
@@ -244,10 +248,18 @@ def _enter_job(model: Any) -> bool:
         _traced[model] = ""
         return False
     optimizer.enter_job()
+    split_if_compiled(model)
     if _traced.get(model) != training_of(optimizer.gossip).model.key:
         forget_train_function(model, "the optimizer or the job" if model in _traced else "")
         _traced[model] = training_of(optimizer.gossip).model.key
     return True
+
+
+def _expect_step(callbacks: Any, *args: Any, **kwargs: Any) -> None:
+    """A custom ``train_step`` need not call ``scale_loss``, which otherwise announces a step."""
+    optimizer = getattr(getattr(callbacks, "model", None), "optimizer", None)
+    if isinstance(optimizer, Distributed):
+        optimizer._expect_step()
 
 
 def _before_batch(model: Any, *args: Any, **kwargs: Any) -> None:

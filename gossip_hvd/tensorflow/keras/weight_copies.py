@@ -22,7 +22,7 @@ import numpy as np
 
 from gossip_hvd.adapter.variables import VariablesTraining
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.methods.plan import WEIGHTS
+from gossip_hvd.methods.plan import WEIGHTS, of_method
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.diagnostics import diagnosing
 from gossip_hvd.tensorflow.keras.nesting import nested
@@ -111,7 +111,7 @@ def refuse_overwriting(optimizer: Any, training: VariablesTraining) -> None:
 def needs_its_weights_kept(training: VariablesTraining) -> bool:
     """Whether nodes agree only over several rounds, each going on from the one before."""
     nodes, method = training.model.session.most_nodes, training.model.method
-    timing = training.model.options.timing
+    timing = of_method(training.model.options.timing)
     ends_with_the_mean = nodes == 2 and method.averages_a_pair and timing == "atc"
     if ends_with_the_mean and training.optimizer() is not None:  # A tape mixes before the step.
         return False

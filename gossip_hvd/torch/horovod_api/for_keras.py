@@ -6,16 +6,20 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import horovod.torch as horovod
+import numpy as np
 import torch
 
+from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.framework import ABSENT, DENSE, Action, NodeAverage
+from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.variables_overlap import BucketSource
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, field_of
 from gossip_hvd.torch.core.operations import compat
-from gossip_hvd.torch.core.operations.backend import countable
-from gossip_hvd.torch.core.reduction.reduction import NATIVE
+from gossip_hvd.torch.horovod_api.keras_average import PendingAverage, native
+from gossip_hvd.torch.horovod_api.keras_overlap import HookOverlap
 
 
 class KerasMemory(TorchMemory):
@@ -89,14 +93,7 @@ class Torch:
 
     def average(self, gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
         """Average the gradients over the node, all in one operation."""
-        tensors = [g.to_dense() if g.is_sparse else g for g in gradients]
-        if (weight := how.weight * (how.changing() if how.changing else 1.0)) != 1.0:
-            tensors = [g * weight for g in tensors]
-        if how.process_set is not None and tensors:
-            tensors = _reduce(tensors, how)
-        if how.factor != 1.0:
-            tensors = [g * how.factor for g in tensors]
-        return tensors
+        return PendingAverage(gradients, how).wait()
 
     def average_number(self, number: Any, how: NodeAverage) -> Any:
         """Average one number over the node."""
@@ -106,6 +103,19 @@ class Torch:
         return horovod.allreduce(
             number, op=horovod.Average, name=f"{how.prefix}_number", process_set=how.process_set
         )
+
+    def overlap(
+        self,
+        model: Model,
+        checks: Checks,
+        memory: Memory,
+        variables: Sequence[Any],
+        how: NodeAverage,
+    ) -> HookOverlap:
+        """What sends these variables during backward; they are in the layout's order."""
+        flat = np.zeros(model.engine.layout.nbytes, np.uint8)
+        source = BucketSource(model, checks, dict.fromkeys(model.slots, flat))
+        return HookOverlap(source, self, memory, variables, how)
 
     def read_again(self, memory: Memory) -> None:
         """Do nothing: the action works on the variables themselves."""
@@ -124,30 +134,3 @@ class Torch:
         memory.give(changed)
         action(*(float(number) for number in numbers))
         return changed
-
-
-def native(variable: Any) -> torch.Tensor:
-    """The tensor of PyTorch in a Keras variable; a tensor itself stays as it is."""
-    tensor = variable if isinstance(variable, torch.Tensor) else variable.value
-    assert isinstance(tensor, torch.Tensor)
-    return tensor
-
-
-def _reduce(gradients: Sequence[torch.Tensor], how: NodeAverage) -> list[torch.Tensor]:
-    """Reduce gradients over the node, in dtypes that Horovod supports."""
-    real = [torch.view_as_real(g) if g.is_complex() else g for g in gradients]
-    wide = [g if g.dtype in NATIVE else g.float() for g in real]
-    packed, contexts = zip(*(how.compression.compress(g) for g in wide), strict=True)
-    reduced = horovod.grouped_allreduce(
-        [countable(g, "a gradient of shape", g.shape).contiguous() for g in packed],
-        op=how.op,
-        prescale_factor=1.0 / how.predivide,
-        postscale_factor=how.predivide,
-        process_set=how.process_set,
-        name=how.prefix,
-    )
-    unpacked = map(how.compression.decompress, reduced, contexts)
-    return [
-        torch.view_as_complex(r) if g.is_complex() else r.to(g.dtype)
-        for r, g in zip(unpacked, gradients, strict=True)
-    ]

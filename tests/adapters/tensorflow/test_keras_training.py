@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import subprocess
 import sys
 import time
@@ -46,7 +45,6 @@ ONE_SCOPE = on(BOTH, FEW_RANKS[:1])
 EQUAL = on(BOTH, EQUAL_NODES)
 TWO_BY_TWO = on(BOTH, EQUAL_NODES[:1])
 IN_A_NODE = traced_on(Job(2, "node", 2), FEW_RANKS[:1])
-TENSORFLOW = on(BOTH[:1], FEW_RANKS)
 
 NOT_WITH_EVERY_OPTIMIZER = {"decentlam", "quasi_global", "schedule"}
 """Methods that need other methods, or SGD's momentum, which Keras stores in another form."""
@@ -535,33 +533,6 @@ def test_the_error_for_mixed_float16_says_how_to_scale_the_loss(me: Rank) -> Non
     compiled(sgd(), model)
     with pytest.raises(ConfigError, match="LossScaleOptimizer"):
         model.fit(*data(me.rank), verbose=0)
-
-
-class Lines(logging.Handler):
-    """Stores all logged messages."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.lines: list[str] = []
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self.lines.append(record.getMessage())
-
-
-@on_ranks(TENSORFLOW)
-def test_xla_is_refused_with_a_sentence(me: Rank) -> None:
-    model = compiled(sgd(), jit_compile=True)
-    with pytest.raises(ConfigError, match="jit_compile=False"):
-        model.fit(*data(me.rank), verbose=0)
-    again = compiled(sgd(), jit_compile=True)
-    log = Lines()
-    logging.getLogger("gossip_hvd").addHandler(log)
-    callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0), hvd.callbacks.GossipCallback()]
-    again.fit(*data(me.rank), verbose=0, callbacks=callbacks)
-    logging.getLogger("gossip_hvd").removeHandler(log)
-    assert again.jit_compile is False
-    assert ["jit_compile is set to False" in line for line in log.lines] == [True]
-    assert_nodes_agree(me, again)
 
 
 @on_ranks(ONE_SCOPE)

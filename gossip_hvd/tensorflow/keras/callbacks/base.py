@@ -1,8 +1,7 @@
-"""What all callbacks share: a base class that turns XLA off, and helpers."""
+"""What all callbacks share: a base class, and helpers."""
 
 from __future__ import annotations
 
-import logging
 from typing import Any
 
 import keras
@@ -11,9 +10,8 @@ from gossip_hvd.job.agreement import digest
 from gossip_hvd.tensorflow.keras.steps import Keras2Step
 from gossip_hvd.tensorflow.keras.train_function import forget_train_function
 from gossip_hvd.tensorflow.keras.versions import is_optimizer, ops, version_of
+from gossip_hvd.tensorflow.keras.xla import split_if_compiled
 from gossip_hvd.tensorflow.variables import without_tables
-
-log = logging.getLogger("gossip_hvd")
 
 
 class ForEveryKeras:
@@ -34,28 +32,15 @@ class ForEveryKeras:
 
 
 class Callback(ForEveryKeras, keras.callbacks.Callback):  # type: ignore[misc]
-    """A callback that Keras calls in the thread that trains, in order, without XLA."""
+    """A callback that Keras calls in the thread that trains, in order."""
 
     def set_model(self, model: Any) -> None:
         """Keras's ``set_model``, which comes before the training step is traced."""
         super().set_model(model)
-        keep_outside_xla(model)
+        split_if_compiled(model)
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
         """Do nothing; if no callback had this method, Keras would call it in another thread."""
-
-
-def keep_outside_xla(model: Any) -> None:
-    """Set ``jit_compile`` to False, with a warning, if it is set."""
-    if keras.backend.backend() == "tensorflow" and model.jit_compile:
-        log.warning(
-            "gossip_hvd: jit_compile is set to False: XLA cannot compile a training step "
-            "that exchanges gradients and weights with other ranks."
-        )
-        function = model.train_function
-        model.jit_compile = False
-        model.train_function = function  # Keras 2 has dropped it, even one of the user.
-        forget_train_function(model, "jit_compile")
 
 
 def use_loaded_statistics(model: Any) -> None:

@@ -15,9 +15,10 @@ import keras
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.tensorflow.keras.callbacks.base import ForEveryKeras, keep_outside_xla
+from gossip_hvd.tensorflow.keras.callbacks.base import ForEveryKeras
 from gossip_hvd.tensorflow.keras.callbacks.monitors import choose_direction
 from gossip_hvd.tensorflow.keras.versions import in_use, version_of
+from gossip_hvd.tensorflow.keras.xla import split_if_compiled
 
 log = logging.getLogger("gossip_hvd")
 
@@ -86,7 +87,7 @@ class BestModelCheckpoint(ForEveryKeras, keras.callbacks.ModelCheckpoint):  # ty
     def set_model(self, model: Any) -> None:
         """Keras's ``set_model``, which comes before the training step is traced."""
         super().set_model(model)
-        keep_outside_xla(model)
+        split_if_compiled(model)
         if getattr(self, "monitor_op", None) is None:
             self.monitor_op = version_of(model).monitor_op(self.monitor, self._mode)
 

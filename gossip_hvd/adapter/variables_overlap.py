@@ -1,0 +1,165 @@
+"""Gives the engine buckets of Keras's or TensorFlow's variables while backward goes on.
+
+An all-reduce gets a bucket's gradients. Gossip gets its weights after the update, or a prediction
+of them if the update has to wait for the end of backward; see ``engine/backward.py``.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from gossip_hvd.adapter.checks.checks import Checks
+from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.trust import Trust
+from gossip_hvd.buffer.layout import Chunk, Layout
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.engine.backward import DECAY, SPIKE, rounded_scale, why_it_blocks
+from gossip_hvd.engine.choice import AUTO
+from gossip_hvd.methods.plan import BACKWARD, GRADIENTS, WEIGHTS
+
+SMALLEST_BUCKET, LARGEST_BUCKET = 1 << 16, 1 << 25
+"""Bytes. Each bucket costs a call of Python, which a smaller one does not repay."""
+
+BUCKETS = 8
+"""A bucket is closed when it has this part of the model."""
+
+OTHER_LAYOUT = "the job goes on with the segments of an older version's checkpoint"
+
+
+def buckets_of(layout: Layout) -> list[range]:
+    """Cut the fields into runs of neighbours.
+
+    Backward finishes the first layers last, and nothing hides their transfer. So the first bucket
+    is small, and each further one is as large as all before it, up to a limit.
+    """
+    largest = min(layout.nbytes // BUCKETS, LARGEST_BUCKET)
+    buckets, first = [], 0
+    for field, offset in enumerate(layout.offsets):
+        start = layout.offsets[first]
+        is_full = offset - start >= max(SMALLEST_BUCKET, min(start, largest))
+        if is_full and layout.nbytes - offset >= SMALLEST_BUCKET:
+            buckets.append(range(first, field))
+            first = field
+    return [*buckets, range(first, len(layout.fields))]
+
+
+def can_overlap(model: Model) -> bool:
+    """Return whether timing and method allow it, and the model has more than one bucket."""
+    is_wanted = model.options.timing in (BACKWARD, AUTO) and not why_it_blocks(model.method)
+    return is_wanted and len(buckets_of(model.engine.layout)) > 1
+
+
+class UpdateRule(NamedTuple):
+    """What an optimizer does with averaged gradients.
+
+    Attributes:
+        blocked_by: why nothing can be sent during backward; empty if it can.
+        unpredictable: why ``predict`` must not be called; empty if it may.
+        predict: given some unscaled gradients and their variables, returns the values that the
+            update would give them without global clipping. It changes no variable.
+        needs_all_gradients: whether no variable is updated before all gradients are known.
+        clipnorm: the limit of the global norm; None if there is none.
+        loss_scale: by which the update divides the gradients; None if it does not.
+        static_scale: by which gradients are divided before they are averaged.
+        rate: returns the learning rate.
+    """
+
+    blocked_by: str
+    unpredictable: str
+    predict: Callable[[Sequence[Any], Sequence[Any]], list[Any]]
+    needs_all_gradients: bool
+    clipnorm: float | None
+    loss_scale: Any
+    static_scale: float
+    rate: Callable[[], Any]
+
+
+class BucketSource:
+    """The engine's ``Source``: a step calls ``begin``, ``send`` for each bucket, and ``end``.
+
+    Args:
+        model: runs the rounds.
+        checks: warn if most steps block.
+        memory: by slot, flat bytes in which a bucket's values are from ``send`` until ``end``.
+
+    Attributes:
+        slot: what is sent: weights or gradients.
+        buckets: the fields of each.
+        trust: what the last steps say about predictions of the next one.
+        intact: whether the step uses the gradients that were sent.
+        is_following: whether this rank repeats a step of others in ``join``, without a backward.
+    """
+
+    def __init__(self, model: Model, checks: Checks, memory: Mapping[str, Bytes]) -> None:
+        self._model, self._checks = model, checks
+        self.slot = GRADIENTS if model.method.needs.replicated else WEIGHTS
+        self.layout, self.flat = model.engine.layout, memory[self.slot]
+        self.buckets = buckets_of(self.layout)
+        self.trust = Trust()
+        self.intact = True
+        self.is_following = False
+        self._in_backward = False
+        self._squares: list[float] = []
+        self._lock = threading.Lock()  # A graph sends buckets from several threads.
+
+    def begin(self) -> None:
+        """Begin a backward pass; the last one may have raised, or have had no step."""
+        self.intact = not self._in_backward
+        if self._in_backward:
+            self._model.end_of_backward()
+        self._in_backward = True
+        self._squares = []
+
+    def send(self, fields: Iterable[int]) -> None:
+        """Start the round if it has not started, and let it send these fields."""
+        with self._lock:
+            if self._model.engine.layout is self.layout:
+                self._model.ready(fields, self)
+
+    def may_predict(self, square: float) -> bool:
+        """Count a bucket's squared gradient norm; return whether its prediction may be sent."""
+        self._squares.append(square)
+        trust = self.trust
+        is_usual = trust.scale * math.sqrt(square) <= SPIKE * trust.norm
+        return is_usual and self.is_trusted
+
+    @property
+    def is_trusted(self) -> bool:
+        """Whether the last steps have done what was expected during their backward passes."""
+        return self.trust.regular >= self.trust.needed
+
+    def learn_from_step(self, clipnorm: float | None) -> None:
+        """Expect the next step to be clipped like this one, whose buckets have all been counted."""
+        norm, trust = math.sqrt(sum(sorted(self._squares))), self.trust
+        if not math.isfinite(norm):
+            trust.overflowed()
+            return
+        scale = clipnorm / norm if clipnorm and norm > clipnorm else 1.0
+        trust.norm = max(DECAY * trust.norm, scale * norm)
+        trust.scale = rounded_scale(scale)
+        trust.regular += 1
+
+    def end(self, blocked_by: str) -> None:
+        """End the backward pass; the argument is why it has sent nothing early, or empty."""
+        self._in_backward = False
+        self._model.end_of_backward()
+        engine = self._model.engine
+        if engine.backward and not (engine.alone or self.is_following):
+            reason = blocked_by if engine.layout is self.layout else OTHER_LAYOUT
+            self._checks.overlap.backward_ended(reason)
+        self.is_following = False
+
+    def is_averaged(self, field: int) -> bool:
+        """Return True: a bucket is sent only when the node has averaged its gradients."""
+        return True
+
+    def accepts(self, field: int) -> bool:
+        """Return True: ``may_predict`` has decided before."""
+        return True
+
+    def read(self, chunk: Chunk, out: Bytes) -> None:
+        """Copy the values of a chunk."""
+        out[...] = self.flat[chunk.start : chunk.stop]

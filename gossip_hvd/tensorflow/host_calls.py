@@ -1,0 +1,104 @@
+"""Runs a round inside a training step of TensorFlow.
+
+In a graph a round is one ``numpy_function``: its inputs are the variables' values after the local
+step, its outputs their new values. So the graph runs it between this step and the next, in any loop
+or condition, and with ``steps_per_execution``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import tensorflow as tf
+from tensorflow.python.ops import control_flow_util
+
+from gossip_hvd.adapter.framework import Action
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.methods.plan import GRADIENTS
+from gossip_hvd.tensorflow.variable_memory import Pack, TensorFlowMemory
+
+
+def run_on_host(
+    memory: TensorFlowMemory,
+    slots: Sequence[str],
+    action: Action,
+    numbers: Sequence[Any],
+    gradients: Mapping[int, Any],
+    after: Sequence[Any] = (),
+    *,
+    staged: bool = False,
+) -> dict[int, Any]:
+    """Do what ``Framework.run`` describes, once the tensors in ``after`` have been computed.
+
+    With ``staged``, their operations have given the values to ``memory.stage`` already.
+    """
+    refuse_strategy_and_xla()
+    tensors = [tf.convert_to_tensor(number) for number in numbers]
+    count = len(tensors)
+    places: list[tuple[str, Pack]] = []
+    for slot in slots:
+        packs = memory.packs(sorted(gradients) if slot == GRADIENTS else memory.variables(slot))
+        places += [(slot, pack) for pack in packs]
+        if not staged:
+            values = gradients if slot == GRADIENTS else memory.read_variables(slot)
+            tensors += [pack.join(values) for pack in packs]
+
+    def body(*arrays: Any) -> list[Any]:
+        given: dict[str, dict[Pack, Any]] = {slot: {} for slot in slots}
+        if not staged:
+            for (slot, pack), array in zip(places, arrays[count:], strict=False):
+                given[slot][pack] = array
+        memory.use_values(None if staged else given)
+        try:
+            action(*map(float, arrays[:count]))
+            return [memory.values_of(slot, pack) for slot, pack in places]
+        finally:
+            memory.use_variables()
+
+    results = _call(body, [*tensors, *after], [pack.dtype for _, pack in places])
+    changed: dict[int, Any] = {}
+    for (slot, pack), result in zip(places, results, strict=True):
+        if slot == GRADIENTS:
+            changed.update(pack.split(result))
+            continue
+        for i, value in pack.split(result).items():
+            memory.variables(slot)[i].assign(value, read_value=False)
+    return changed
+
+
+def _call(body: Any, tensors: Sequence[Any], dtypes: Sequence[Any]) -> list[Any]:
+    """Run ``body`` on tensors, now or in the graph."""
+    if tf.executing_eagerly():
+        return [tf.convert_to_tensor(a) for a in body(*(np.asarray(t) for t in tensors))]
+    with tf.device("/cpu:0"):
+        results = tf.numpy_function(body, tensors, dtypes, stateful=True)
+    return list(results) if isinstance(results, list | tuple) else [results] * bool(dtypes)
+
+
+def in_xla() -> bool:
+    """Whether what is being traced will be compiled by XLA."""
+    return not tf.executing_eagerly() and bool(
+        control_flow_util.GraphOrParentsInXlaContext(tf.compat.v1.get_default_graph())
+    )
+
+
+def refuse_strategy_and_xla() -> None:
+    """Refuse a training step that ``tf.distribute`` distributes too, or that XLA compiles.
+
+    Raises:
+        ConfigError: says what to do.
+    """
+    if tf.distribute.has_strategy():
+        raise ConfigError(
+            f"tf.distribute: {type(tf.distribute.get_strategy()).__name__} distributes this step, "
+            "and so would gossip_hvd. Use one of them: start one rank for each GPU, and build "
+            "model and optimizer outside strategy.scope()."
+        )
+    if in_xla():
+        raise ConfigError(
+            "XLA cannot compile this training step: gradients and weights leave the graph for "
+            "other ranks. Compute the gradients in a tf.function with jit_compile=True, and apply "
+            "them in one with jit_compile=False."
+        )

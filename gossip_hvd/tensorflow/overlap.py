@@ -1,0 +1,186 @@
+"""Sends buckets out of a TensorFlow graph while it goes on with backward.
+
+    begin ─► send(bucket) for each, as soon as its values exist ─► the round
+
+TensorFlow runs stateful operations in the order in which they were written. ``begin`` and the round
+are stateful, and so keep their order with other steps. The calls between them are stateless.
+
+Most updates of a variable need its own gradient only. Then the graph updates a bucket during
+backward, and the real weights leave. Loss scaling and global clipping need all gradients first, so
+a prediction leaves. A tape mixes the weights before the update, so they all leave at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import numpy as np
+import tensorflow as tf
+
+from gossip_hvd.adapter.framework import Action, NodeAverage
+from gossip_hvd.adapter.variables_overlap import BucketSource, UpdateRule
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+from gossip_hvd.tensorflow.averaging import average_gradients, scaled
+from gossip_hvd.tensorflow.graphs import positions_in_backward
+from gossip_hvd.tensorflow.host_calls import refuse_strategy_and_xla, run_on_host
+from gossip_hvd.tensorflow.variable_memory import Pack, TensorFlowMemory
+
+EAGER = "they run eagerly, outside tf.function or with run_eagerly=True"
+ALL_AT_ONCE = (
+    "no variable is updated before all gradients are known, as after tf.clip_by_global_norm (the "
+    "optimizer's global_clipnorm does overlap), or if another tf.function computes them"
+)
+
+
+@dataclass
+class _Step:
+    """What ``average`` has traced of a step.
+
+    Attributes:
+        blocked_by: why the step does not overlap; empty if it does.
+        scale: the result of ``begin``, the expected clipping factor; None if nothing is sent early.
+        sent: the results of the calls that send buckets.
+        predicted: the rule by which these buckets are predicted, if they are.
+    """
+
+    blocked_by: str = ""
+    scale: Any = None
+    sent: list[Any] = field(default_factory=list)
+    predicted: UpdateRule | None = None
+
+
+class GraphOverlap:
+    """``adapter.framework.BackwardOverlap`` for TensorFlow; the methods are described there."""
+
+    def __init__(self, source: BucketSource, memory: TensorFlowMemory) -> None:
+        self.source, self._memory = source, memory
+        self._step = _Step()
+
+    def expect_step(self, rule: Callable[[], UpdateRule]) -> None:
+        """Do nothing: a graph holds both backward and the step."""
+
+    def average(
+        self,
+        gradients: Mapping[int, Any],
+        variables: Mapping[int, Any],
+        how: NodeAverage,
+        rule: UpdateRule | None,
+    ) -> list[Any]:
+        """Average the gradients over the node, and send predictions if the update needs them."""
+        refuse_strategy_and_xla()
+        averaged = average_gradients(list(gradients.values()), how)
+        waits = rule is not None and rule.needs_all_gradients and self.source.slot == WEIGHTS
+        step = self._step = _Step()
+        if tf.executing_eagerly():
+            step.blocked_by = EAGER
+        elif rule is not None:
+            step.blocked_by = rule.blocked_by or (rule.unpredictable if waits else "")
+        if step.blocked_by:
+            return averaged
+        with tf.device("/cpu:0"):
+            step.scale = tf.ensure_shape(tf.numpy_function(self._begin, [], tf.float32), [])
+        if rule is None and self.source.slot == WEIGHTS:
+            self._send_values(step, self._memory.read_variables(WEIGHTS))
+            step.blocked_by = ""
+        elif rule is not None and waits:
+            by_field = dict(zip(gradients, averaged, strict=True))
+            self._send_predictions(step, by_field, variables, rule)
+        return averaged
+
+    def run(
+        self, action: Action, numbers: Sequence[Any], gradients: Mapping[int, Any]
+    ) -> dict[int, Any]:
+        """Send the buckets unless ``average`` has, and then call the action."""
+        source, memory, step = self.source, self._memory, self._step
+        self._step = _Step()
+        if step.scale is not None and not step.sent:
+            is_mean = source.slot == GRADIENTS
+            self._send_values(step, gradients if is_mean else memory.read_variables(WEIGHTS))
+        # The graph keeps the function below, which therefore holds none of its tensors.
+        blocked_by, is_predicted = step.blocked_by, step.predicted is not None
+        clipnorm = step.predicted.clipnorm if step.predicted else None
+
+        def after_backward(*values: float) -> None:
+            if is_predicted:
+                source.learn_from_step(clipnorm)
+            source.end(blocked_by)
+            action(*values)
+
+        is_staged = bool(step.sent) and not is_predicted
+        return run_on_host(
+            memory, [source.slot], after_backward, numbers, gradients, step.sent, staged=is_staged
+        )
+
+    def _send_values(self, step: _Step, values: Mapping[int, Any]) -> None:
+        for bucket in self.source.buckets:
+            packs = self._memory.packs(i for i in bucket if i in values)
+            tensors = [pack.join(values) for pack in packs]
+            if packs:
+                step.sent.append(_stateless(partial(self._send, packs), [step.scale, *tensors]))
+        step.blocked_by = _why_all_leave_at_once(step.sent)
+
+    def _send_predictions(
+        self,
+        step: _Step,
+        gradients: Mapping[int, Any],
+        variables: Mapping[int, Any],
+        rule: UpdateRule,
+    ) -> None:
+        step.predicted = rule
+        unscale = 1.0 if rule.loss_scale is None else 1 / tf.convert_to_tensor(rule.loss_scale)
+        factor = step.scale * unscale
+        for bucket in self.source.buckets:
+            fields = [i for i in bucket if i in gradients]
+            if not fields:
+                continue
+            square = tf.add_n([_square(gradients[i]) for i in fields]) * unscale * unscale
+            used = [scaled(gradients[i], factor) for i in fields]
+            predicted = rule.predict(used, [variables[i] for i in fields])
+            values = dict(zip(fields, predicted, strict=True))
+            packs = self._memory.packs(fields)
+            tensors = [pack.join(values) for pack in packs]
+            step.sent.append(_stateless(partial(self._send_if_usual, packs), [square, *tensors]))
+        step.blocked_by = _why_all_leave_at_once(step.sent)
+
+    # What the graph calls in every step --------------------------------------------------------
+
+    def _begin(self) -> np.float32:
+        self.source.begin()
+        self._memory.use_variables()  # A step that has raised leaves its buckets staged.
+        return np.float32(self.source.trust.scale)
+
+    def _send(self, packs: Sequence[Pack], _: Array, *arrays: Array) -> None:
+        self._memory.stage(self.source.slot, dict(zip(packs, arrays, strict=True)))
+        self.source.send([i for pack in packs for i in pack.fields])
+
+    def _send_if_usual(self, packs: Sequence[Pack], square: Array, *arrays: Array) -> None:
+        if self.source.may_predict(float(square)):
+            self._send(packs, square, *arrays)
+        else:
+            self.source.send(())
+
+
+def _stateless(function: Callable[..., None], tensors: Sequence[Any]) -> Any:
+    """Call a function as soon as the graph has these tensors; returns what to wait for."""
+
+    def body(*arrays: Array) -> np.bool_:
+        function(*arrays)
+        return np.True_
+
+    with tf.device("/cpu:0"):
+        return tf.numpy_function(body, tensors, tf.bool, stateful=False)
+
+
+def _why_all_leave_at_once(sent: Sequence[Any]) -> str:
+    positions = positions_in_backward([[one] for one in sent])
+    return ALL_AT_ONCE if len(sent) > 1 and len(set(positions)) == 1 else ""
+
+
+def _square(gradient: Any) -> Any:
+    values = gradient.values if isinstance(gradient, tf.IndexedSlices) else gradient
+    real = tf.abs(values) if values.dtype.is_complex else values
+    return 2 * tf.nn.l2_loss(tf.cast(real, tf.float32))

@@ -1,0 +1,227 @@
+"""Sends buckets during backward, when PyTorch is the backend of Keras.
+
+Hooks on the parameters start the node's average of each bucket. When that has ended, an all-reduce
+gets the gradients, and gossip a prediction of the weights. The program may still change gradients
+before ``apply``. So the step compares them with what the hooks have seen, and the ranks of the node
+vote: if anything differs, they average again, and the next steps are not predicted.
+
+The hooks act only in a backward pass for which a step is expected. Any other one, say for a
+saliency map on one rank, would start a round that no other rank finishes.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+import torch
+
+from gossip_hvd.adapter.framework import Action, Framework, NodeAverage
+from gossip_hvd.adapter.variables_overlap import BucketSource, UpdateRule
+from gossip_hvd.buffer.memory import Memory
+from gossip_hvd.methods.plan import GRADIENTS
+from gossip_hvd.torch.core.operations import compat
+from gossip_hvd.torch.horovod_api.keras_average import PendingAverage, native
+
+UNEXPECTED = "your loop does not call optimizer.scale_loss(loss) before loss.backward()"
+CHANGED = (
+    "gradients, weights or the learning rate change between backward and apply (the optimizer's "
+    "global_clipnorm does overlap), or other variables have gradients than in the step before"
+)
+
+
+@dataclass
+class _Bucket:
+    """One bucket in one backward pass.
+
+    Attributes:
+        fields: those that had a gradient in the last step.
+        gradients: copies of this rank's own, by field, as the hooks have seen them.
+        average: over the node; None until all gradients are there.
+        is_sent: whether the average has been used.
+    """
+
+    fields: list[int]
+    gradients: dict[int, torch.Tensor] = field(default_factory=dict)
+    average: PendingAverage | None = None
+    is_sent: bool = False
+
+
+class HookOverlap:
+    """``adapter.framework.BackwardOverlap`` for PyTorch; the methods are described there."""
+
+    def __init__(
+        self,
+        source: BucketSource,
+        framework: Framework,
+        memory: Memory,
+        variables: Sequence[Any],
+        how: NodeAverage,
+    ) -> None:
+        self.source, self._framework, self._memory = source, framework, memory
+        self._variables, self._parameters = variables, [*map(native, variables)]
+        self._bucket_of = {i: number for number, one in enumerate(source.buckets) for i in one}
+        self._hooks: dict[int, compat.Hook] = {}
+        weakref.finalize(self, _remove, self._hooks).atexit = False
+        self._blocked_by = ""
+        self._prepare([i for i, one in enumerate(self._parameters) if one.requires_grad], how)
+
+    def _prepare(self, fields: list[int], how: NodeAverage) -> None:
+        """Expect gradients of these fields in the next step."""
+        self._fields, self._how = fields, how
+        self._rule: UpdateRule | None = None
+        self._inputs: object = None
+        self._buckets = [_Bucket([]) for _ in self.source.buckets]
+        for i in fields:
+            self._buckets[self._bucket_of[i]].fields.append(i)
+            if i not in self._hooks and self._parameters[i].requires_grad:
+                hook = compat.untraced(partial(_call_hook, weakref.ref(self), i))
+                self._hooks[i] = compat.after_accumulating(self._parameters[i], hook)
+
+    def expect_step(self, rule: Callable[[], UpdateRule]) -> None:
+        """Let the hooks act until the next step."""
+        if self._rule is None and not self._why_it_blocks(found := rule()):
+            self._rule = found
+
+    def on_gradient(self, index: int) -> None:
+        """Take a field's gradient from backward, and send the buckets that have been averaged."""
+        rule, number = self._rule, self._bucket_of[index]
+        bucket, gradient = self._buckets[number], self._parameters[index].grad
+        if rule is None or gradient is None or bucket.average or index not in bucket.fields:
+            return
+        if self._inputs is None:
+            self._begin(rule)
+        bucket.gradients[index] = gradient.to_dense() / rule.static_scale
+        if len(bucket.gradients) == len(bucket.fields):
+            self._start_average(number, [bucket.gradients[i] for i in bucket.fields])
+        for one in reversed(self._buckets):
+            if one.average and not one.is_sent and one.average.is_done():
+                self._send(one, one.average.wait(), rule)
+
+    def _begin(self, rule: UpdateRule) -> None:
+        self._inputs = self._inputs_of_update(rule, self._how)
+        if self.source.slot not in self._memory.slots:  # The round asks where the tensors are.
+            self._memory.load([self.source.slot])
+        self.source.begin()
+        self.source.send(())
+
+    def _start_average(self, number: int, gradients: Sequence[torch.Tensor]) -> None:
+        how = replace(self._how, prefix=f"{self._how.prefix}_bucket_{number}")
+        self._buckets[number].average = PendingAverage(gradients, how)
+
+    def _send(self, bucket: _Bucket, values: list[torch.Tensor], rule: UpdateRule) -> None:
+        source = self.source
+        bucket.is_sent = True
+        if source.slot == GRADIENTS and not source.is_trusted:  # They might be sent twice.
+            return
+        if source.slot != GRADIENTS:
+            unscale = 1.0 if rule.loss_scale is None else 1 / float(native(rule.loss_scale))
+            real = [one.abs() if one.is_complex() else one for one in values]
+            norm = unscale * float(torch.linalg.vector_norm(compat.norms(real)))
+            if not source.may_predict(norm * norm):
+                return
+            if (factor := unscale * source.trust.scale) != 1:
+                values = [gradient * factor for gradient in values]
+            values = rule.predict(values, [self._variables[i] for i in bucket.fields])
+        flat = torch.from_numpy(source.flat)
+        for i, tensor in zip(bucket.fields, values, strict=True):
+            start, parameter = source.layout.offsets[i], self._parameters[i]
+            host = flat[start : start + source.layout.fields[i].nbytes].view(parameter.dtype)
+            host.view(parameter.shape).copy_(tensor)
+        # The layout has the elements of other tensors in another order; they leave after the step.
+        source.send([i for i in bucket.fields if self._parameters[i].is_contiguous()])
+
+    def average(
+        self,
+        gradients: Mapping[int, Any],
+        variables: Mapping[int, Any],
+        how: NodeAverage,
+        rule: UpdateRule | None,
+    ) -> list[Any]:
+        """Return the averages that backward has started, or new ones if those are outdated."""
+        assert rule is not None
+        self._blocked_by = self._why_it_blocks(rule)
+        if self._blocked_by:
+            return self._framework.average(list(gradients.values()), how)
+        with torch.no_grad():
+            is_unchanged = self._is_unchanged(gradients, how, rule)
+            averaged = self._finish_averages(is_unchanged, rule)
+        if not is_unchanged:
+            self._blocked_by = UNEXPECTED if self._rule is None else CHANGED
+        if averaged is None:
+            was_trusted = self.source.trust.broken()
+            self.source.intact = self.source.intact and not was_trusted
+            averaged = self._framework.average(list(gradients.values()), how)
+        else:
+            self.source.learn_from_step(rule.clipnorm)
+        self._prepare(list(gradients), how)
+        return averaged
+
+    def _finish_averages(self, is_unchanged: bool, rule: UpdateRule) -> list[Any] | None:
+        """Complete what any rank of the node has started; None if one cannot use the results."""
+        votes = [int(not is_unchanged), *(int(one.average is not None) for one in self._buckets)]
+        if self._how.process_set is not None:
+            how = replace(self._how, prefix=f"{self._how.prefix}_buckets")
+            votes = self._framework.highest(votes, how)
+        has_changed, *started = votes
+        for number, bucket in enumerate(self._buckets):
+            if started[number] and not bucket.average:
+                zeros = [torch.zeros_like(self._parameters[i]) for i in bucket.fields]
+                self._start_average(number, zeros)
+        averaged = []
+        for bucket in self._buckets:
+            means = bucket.average.wait() if bucket.average else []
+            averaged += means
+            # It is too late to overlap, but what is predicted must not depend on timing.
+            if means and not (bucket.is_sent or has_changed):
+                self._send(bucket, means, rule)
+        return None if has_changed else averaged
+
+    def _is_unchanged(
+        self, gradients: Mapping[int, Any], how: NodeAverage, rule: UpdateRule
+    ) -> bool:
+        """Return whether the step has the inputs that the hooks have seen."""
+        seen = {i: gradient for one in self._buckets for i, gradient in one.gradients.items()}
+        if not (list(gradients) == self._fields == sorted(seen)):
+            return False
+        if self._inputs != self._inputs_of_update(rule, how):
+            return False
+        return all(_is_same(seen[i], gradient) for i, gradient in gradients.items())
+
+    def _inputs_of_update(self, rule: UpdateRule, how: NodeAverage) -> object:
+        weight = how.weight * (how.changing() if how.changing else 1.0)
+        if self.source.slot == GRADIENTS:
+            return weight
+        return weight, float(rule.rate()), [one._version for one in self._parameters]
+
+    def _why_it_blocks(self, rule: UpdateRule) -> str:
+        return rule.blocked_by or ("" if self.source.slot == GRADIENTS else rule.unpredictable)
+
+    def run(
+        self, action: Action, numbers: Sequence[Any], gradients: Mapping[int, Any]
+    ) -> dict[int, Any]:
+        """End backward, and call the action."""
+        self.source.end(self._blocked_by)
+        return self._framework.run(self._memory, [self.source.slot], action, numbers, gradients)
+
+
+def _is_same(seen: torch.Tensor, given: Any) -> bool:
+    """Compare values: a change through ``.data`` leaves a tensor's version as it is."""
+    if not isinstance(given, torch.Tensor) or given.dtype != seen.dtype:
+        return False
+    dense = given.to_dense()
+    return torch.equal(seen, dense) or torch.allclose(seen, dense, 0, 0, equal_nan=True)
+
+
+def _call_hook(overlap: Callable[[], HookOverlap | None], index: int, _: torch.Tensor) -> None:
+    if (alive := overlap()) is not None:
+        with torch.no_grad():
+            alive.on_gradient(index)
+
+
+def _remove(hooks: Mapping[int, compat.Hook]) -> None:
+    for hook in hooks.values():
+        hook.remove()

@@ -1,0 +1,79 @@
+"""With ``jit_compile=True``, XLA compiles all of a step but the exchange."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+import tensorflow as tf
+from any_keras import apply, keras
+from keras_models import assert_nodes_agree, compiled, data, lines, on, sgd, small, trained, values
+from rank import Rank
+from ranks import Job, on_ranks
+
+import gossip_hvd.keras as hvd
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.tensorflow.host_calls import in_xla
+
+PAIR = on(["tensorflow"], [Job(2)])
+
+
+@on_ranks(on(["tensorflow"], [Job(3, "node", 2)]))
+def test_backward_and_update_are_compiled_and_give_the_same_weights(me: Rank) -> None:
+    seen, found = {}, []
+
+    def loss(labels, scores):
+        seen["loss"] = in_xla()
+        return keras.losses.sparse_categorical_crossentropy(labels, scores, from_logits=True)
+
+    class Watched(keras.optimizers.SGD):
+        def update_step(self, *arguments):
+            seen["update"] = in_xla()
+            super().update_step(*arguments)
+
+    model = small()
+    start = model.get_weights()
+    for jit_compile in (True, False):
+        model.set_weights(start)
+        optimizer = hvd.DistributedOptimizer(Watched(0.1, momentum=0.9))
+        model.compile(optimizer, loss, metrics=["accuracy"], jit_compile=jit_compile)
+        history = model.fit(*data(me.rank), batch_size=12, shuffle=False, verbose=0).history
+        assert seen == {"loss": jit_compile, "update": jit_compile}
+        assert_nodes_agree(me, model)
+        found.append([*values(model), *history["loss"], *history["accuracy"]])
+    np.testing.assert_allclose(*found, atol=1e-5)
+
+
+@on_ranks(PAIR)
+def test_a_step_that_reads_its_updated_weights_is_not_compiled(me: Rank) -> None:
+    class Reading(keras.Sequential):
+        def train_step(self, batch):
+            super().train_step(batch)
+            return {"bias": tf.convert_to_tensor(self.trainable_weights[-1])[0]}
+
+    model = Reading([keras.Input((6,)), keras.layers.Dense(3)])
+    with lines() as said:
+        trained(me, sgd(), model, jit_compile=True)
+    assert model.history.history["bias"] == [model.get_weights()[-1][0]]
+    assert sum("uses variables after their update" in line for line in said) == (me.rank == 0)
+
+
+@on_ranks(PAIR)
+def test_a_step_in_a_function_of_its_own_keeps_its_update(me: Rank) -> None:
+    model = compiled(sgd(), small(), jit_compile=True)
+    model.train_step = tf.function(model.train_step, autograph=False)
+    with lines() as said:
+        model.train_on_batch(*data(me.rank))
+    assert model.optimizer.gossip.round == 1
+    assert sum("jit_compile is set to False" in line for line in said) == (me.rank == 0)
+
+
+@on_ranks(PAIR)
+def test_a_compiled_function_around_the_exchange_is_refused(me: Rank) -> None:
+    model = compiled(sgd(), small())
+
+    @tf.function(jit_compile=True, autograph=False)
+    def step():
+        apply(model.optimizer, [tf.ones_like(v) for v in model.weights], model.weights)
+
+    with pytest.raises(ConfigError, match="jit_compile=False"):
+        step()
