@@ -22,6 +22,8 @@ PARTS = {
     "steps-2": f"{CURVE} --rates 0 1000 {NEAR}",
     "steps-4-far": f"{CURVE} {FOUR} --rates 200@40 {FAR} {PARALLEL}",
     "steps-2-far": f"{CURVE} --rates 1000@40 {FAR} {PARALLEL} horovod-parallel",
+    "steps-keras": "keras_steps",
+    "images-keras": "keras_images",
     "sites": "curve.sites",
     "torchrun": (
         f"{CURVE} --megabytes 8.5 --rates 0 200 --paired 2 --seconds 1 "

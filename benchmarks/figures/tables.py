@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from statistics import fmean, median
 
+from benchmarks import keras_images, keras_steps
 from benchmarks import sharded as sharding
 from benchmarks.curve.points import RUNNERS
 from benchmarks.curve.report import ms, ratio
 from benchmarks.figures.saved import settings
-from benchmarks.race.saving import load
+from benchmarks.race.saving import RESULTS, load
 from tools.tables import Tables, markdown
 
 STEPS = "steps-2", "steps-2-far", "steps-4", "steps-4-far"
@@ -47,6 +48,17 @@ def steps() -> str:
     )
     usual = f"With their usual one connection, between two hosts at {far.link.split(', ')[1]},"
     return f"{markdown(head, rows)}\n{usual} {single}.\n"
+
+
+def keras() -> str:
+    """Keras's steps at equal bits, and its time to Horovod's accuracy."""
+    parts = {"steps-keras": keras_steps, "images-keras": keras_images}
+    return "\n".join(
+        benchmark.table(load(stem)["rows"])
+        if (RESULTS / f"{stem}.json").exists()
+        else f"The part `{stem}` has not been measured.\n"
+        for stem, benchmark in parts.items()
+    )
 
 
 def hosts() -> str:
@@ -175,4 +187,6 @@ def further() -> str:
     return markdown(["question", "answer"], rows.items())
 
 
-TABLES: Tables = {one.__name__: one for one in (steps, hosts, sites, plan, torchrun, further)}
+TABLES: Tables = {
+    one.__name__: one for one in (steps, keras, hosts, sites, plan, torchrun, further)
+}

@@ -86,7 +86,7 @@ def launch(
         try:
             done = bed.run(
                 command,
-                env=_environment(contender, bed),
+                env=environment_of(contender, bed),
                 cwd=ROOT,
                 timeout=timeout,
                 stdout=subprocess.PIPE,
@@ -115,7 +115,8 @@ def _launcher(bed: Testbed, bench: Bench, contender: Contender) -> list[str]:
     return bed.mpirun(bench.ranks)
 
 
-def _environment(contender: Contender, bed: Testbed) -> dict[str, str]:
+def environment_of(contender: Contender, bed: Testbed) -> dict[str, str]:
+    """Return the variables with which a contender is launched."""
     # Not at the top: ranks import this file before they choose their version of gossip_hvd.
     from gossip_hvd.transport.mpi.implementations import MPICH_YIELDS
 
