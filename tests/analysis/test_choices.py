@@ -117,7 +117,7 @@ def test_plan_recommends_the_row_of_the_situation(
     table, _, rest = " ".join(capsys.readouterr().out.split()).partition("such a script: ")
     assert rest.startswith(row.text)
     assert table.count("*") == 1
-    assert ("backward" in table) == ("keras" not in more)
+    assert "backward" in table
 
 
 def test_readmes_bands_follow_from_plan() -> None:
