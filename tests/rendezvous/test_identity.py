@@ -87,6 +87,7 @@ from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.bare import bare_job
 from gossip_hvd.rendezvous import port
 port._needs_the_port = lambda address: True  # as on the first machine; loopback may be a tunnel
+port.RELEASE_TIMEOUT = 60.0
 with bare_job() as (world, _):
     print("jobs", *gather_values(world, os.environ["SLURM_JOB_ID"], "test"), flush=True)
 """
