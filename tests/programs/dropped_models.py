@@ -19,6 +19,7 @@ def attached(model):
 
 def drop_an_optimizer(machine, model):
     """Leave it and its schedule in a reference cycle, which the first machine does not collect."""
+    gc.callbacks.clear()  # That of ``helpers/lean`` would freeze the garbage.
     gc.disable()
     optimizer = attached(model)
     optimizer.schedule = torch.optim.lr_scheduler.StepLR(optimizer, 1)

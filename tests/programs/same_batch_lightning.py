@@ -234,6 +234,7 @@ def case_a_job_resumes_within_an_epoch():
 
 def case_a_finished_fit_is_resumed_and_only_one_machine_collects_its_model():
     def program(machine):
+        gc.callbacks.clear()  # That of ``helpers/lean`` would freeze the garbage.
         gc.disable()
         saver = pl.callbacks.ModelCheckpoint(".", "a")
         fit(machine, EXACT, max_epochs=1, callbacks=(saver,), enable_checkpointing=True)
