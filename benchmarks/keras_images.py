@@ -59,7 +59,7 @@ def table(runs: Iterable[dict[str, Any]]) -> str:
 def main() -> str | None:
     """Measure; returns why it could not."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.keras_images", description=__doc__)
-    parser.add_argument("--steps", type=int, default=250)
+    parser.add_argument("--steps", type=int, default=300)
     parser.add_argument("--rate", default="50mbit")
     add_save(parser, "keras_images")
     given = parser.parse_args()
