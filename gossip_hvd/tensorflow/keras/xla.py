@@ -74,13 +74,17 @@ def defer_step(optimizer: Any, update: Callable[..., Any], gradients: Any, varia
     """Note a step if a split ``train_step`` is being traced; return whether one is."""
     if (steps := _deferred.get()) is None:
         return False
-    graph = import_module("tensorflow").compat.v1.get_default_graph()
+    tf = import_module("tensorflow")
+    graph = tf.compat.v1.get_default_graph()
     # Another tf.function would keep a trace without the update, and a condition may skip it.
     if graph.name != "gossip_hvd_gradients":
         raise ConfigError("a step inside a condition, loop or function cannot be deferred.")
     trained = version_of(optimizer).trained(optimizer) if variables is None else list(variables)
+    # Variables that accumulate gradients are read now, since the step may clear them next.
+    given = map(backend_variable, gradients)
+    values = [one.read_value() if isinstance(one, tf.Variable) else one for one in given]
     position = len(graph.get_operations())
-    steps.append(_Deferred(optimizer, update, list(gradients), trained, position))
+    steps.append(_Deferred(optimizer, update, values, trained, position))
     return True
 
 
@@ -161,5 +165,5 @@ def _why_not_split(graph: Any, steps: Sequence[_Deferred]) -> str:
         changed = {inside.get(id(backend_variable(variable).handle)) for variable in variables}
         used = {tensor.name for one in operations[step.position :] for tensor in one.inputs}
         if changed & used:
-            return "train_step uses variables after their update, as a GAN does"
+            return "train_step uses variables after their update: weights, or the optimizer's own"
     return ""

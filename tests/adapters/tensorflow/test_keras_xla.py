@@ -58,6 +58,24 @@ def test_a_step_that_reads_its_updated_weights_is_not_compiled(me: Rank) -> None
 
 
 @on_ranks(PAIR)
+def test_gradients_in_variables_are_read_before_the_step_clears_them(me: Rank) -> None:
+    total = tf.Variable(tf.zeros(3))
+
+    class Accumulating(keras.Sequential):
+        def train_step(self, batch):
+            total.assign_add(tf.ones(3))
+            self.optimizer.apply_gradients([(total, self.trainable_weights[-1])])
+            total.assign(tf.zeros(3))
+            return {"compiled": tf.constant(float(in_xla()))}
+
+    model = Accumulating([keras.Input((6,)), keras.layers.Dense(3)])
+    model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.5)), jit_compile=True)
+    model.optimizer.build(model.trainable_weights)
+    assert model.train_on_batch(*data(me.rank), return_dict=True)["compiled"]
+    np.testing.assert_array_equal(model.get_weights()[-1], [-0.5] * 3)
+
+
+@on_ranks(PAIR)
 def test_a_step_in_a_function_of_its_own_keeps_its_update(me: Rank) -> None:
     model = compiled(sgd(), small(), jit_compile=True)
     model.train_step = tf.function(model.train_step, autograph=False)
