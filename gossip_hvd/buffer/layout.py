@@ -291,6 +291,10 @@ class Layout:
         segments = [0 if joins_segments else self.segment_at(start) for start in self.offsets]
         tensors = [(f.nbytes, (f.dtype, s)) for f, s in zip(self.fields, segments, strict=True)]
         edges, firsts = (*self.offsets, self.nbytes), bucket_starts(tensors, bucket)
+        # Nothing hides the transfer of the first layers, so a large first bucket is cut once more.
+        head, end = bisect_left(edges, MIN_BUCKET), min(firsts[1:], default=len(tensors))
+        if head < end and edges[end] > 2 * MIN_BUCKET:
+            firsts.insert(1, head)
         buckets = [(edges[i], edges[j], self.fields[i].dtype) for i, j in pairwise([*firsts, -1])]
         spans = [Span(0, self.nbytes)] if joins_segments else self.segments
         chunks = self._grid(spans, node_sizes, largest, buckets).chunks

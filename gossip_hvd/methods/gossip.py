@@ -101,7 +101,9 @@ def mixing_round(
     """
     units = range(number % stream, state.segments, stream)
     place, nodes, seed = number // stream, state.nodes, state.seed
-    if topology.period(nodes) == 1:
+    period = topology.period(nodes)
+    # Random draws that always give the exact mean have no choice, as between two nodes.
+    if period == 1 or (period is None and topology.exact_after(nodes) == 1):
         stage = _lasting_stage(topology, me, nodes, seed, 0, units, slots, shared)
     else:
         stage = _stage(topology, me, nodes, seed, place, units, slots, shared)
