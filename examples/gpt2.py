@@ -4,9 +4,9 @@
     GOSSIP_HVD_NODE_SIZE=1 horovodrun -np 2 python examples/gpt2.py LICENSE      one machine
     horovodrun -np 2 -H a:1,b:1 python examples/gpt2.py book.txt --recipe sparse --steps 200
 
-Only the import of Trainer and TrainingArguments, and ``gossip=``, belong to gossip. The trainer
-merges the replicas before it evaluates or saves them, so ``--eval-steps 10`` shows the merged model
-as it learns. The last tenth of the text is the test.
+``attach`` adds gossip, and the two calls before the trainer's arguments give it a process group
+under horovodrun. The replicas are merged before they are evaluated or saved, so ``--eval-steps 10``
+shows the merged model as it learns. The last tenth of the text is the test.
 """
 
 from __future__ import annotations
@@ -16,9 +16,11 @@ import math
 from pathlib import Path
 
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments
 
-from gossip_hvd.torch.transformers import Trainer, TrainingArguments  # was: from transformers
+import gossip_hvd.torch as hvd
+from gossip_hvd.torch.distributed import init_process_group
+from gossip_hvd.torch.transformers import attach
 
 
 def options() -> argparse.ArgumentParser:
@@ -39,6 +41,8 @@ def main() -> None:
     args = options().parse_args()
     if not args.text.is_file():
         options().error(f"{args.text} is not a file")
+    hvd.init()
+    init_process_group()
     settings = TrainingArguments(
         args.output,
         max_steps=args.steps,
@@ -62,13 +66,11 @@ def main() -> None:
     samples = [{"input_ids": row, "labels": row} for row in rows]
     cut = len(samples) * 9 // 10
 
-    trainer = Trainer(
-        model,
-        settings,
-        train_dataset=samples[:cut],
-        eval_dataset=samples[cut:],
-        gossip={"recipe": args.recipe} if args.recipe else {"method": args.method},
-    )
+    trainer = Trainer(model, settings, train_dataset=samples[:cut], eval_dataset=samples[cut:])
+    if args.recipe:
+        attach(trainer, recipe=args.recipe)
+    else:
+        attach(trainer, method=args.method)
     before = math.exp(trainer.evaluate()["eval_loss"])
     trainer.train()
     after = math.exp(trainer.evaluate()["eval_loss"])

@@ -1,4 +1,4 @@
-"""The same module with gossip; start it with horovodrun or mpirun."""
+"""The same module with gossip; start it with horovodrun or mpirun, equally many ranks a host."""
 
 import lightning.pytorch as pl
 import torch
@@ -6,7 +6,9 @@ from sklearn.datasets import load_digits
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
-from gossip_hvd.torch.lightning import GossipStrategy
+import gossip_hvd.torch as hvd
+from gossip_hvd.torch.distributed import init_process_group
+from gossip_hvd.torch.lightning import GossipCallback
 
 
 class Digits(pl.LightningModule):
@@ -28,14 +30,18 @@ class Digits(pl.LightningModule):
 
 
 def main():
+    hvd.init()
+    init_process_group()  # for Lightning's DDP
     images, labels = load_digits(return_X_y=True)
     data = TensorDataset(torch.tensor(images, dtype=torch.float32) / 16, torch.tensor(labels))
     train = DataLoader(torch.utils.data.Subset(data, range(1500)), batch_size=32, shuffle=True)
     test = DataLoader(torch.utils.data.Subset(data, range(1500, len(data))), batch_size=256)
     trainer = pl.Trainer(
-        strategy=GossipStrategy(method="crossover"),
+        callbacks=[GossipCallback(method="crossover")],
+        strategy="ddp",
         accelerator="cpu",
-        devices=1,
+        devices=hvd.local_size(),
+        num_nodes=hvd.cross_size(),
         max_epochs=5,
         gradient_clip_val=1.0,
         logger=False,

@@ -81,3 +81,14 @@ def test_a_pretrained_gpt2_from_the_hub_learns(tmp_path: Path) -> None:
     assert (done.code, done.left) == (0, ()), done.text
     ((before, after),) = re.findall(r"Perplexity (\S+) before, (\S+) after", done.out)
     assert float(after) < 0.9 * float(before) < 200, done.text
+
+
+def test_the_lightning_example_learns() -> None:
+    if importlib.util.find_spec("lightning") is None:
+        pytest.skip("lightning is not installed")
+    environ = {**with_packages("pandas", "scipy", "sklearn"), "GOSSIP_HVD_NODE_SIZE": "1"}
+    program = EXAMPLES / "migrate" / "lightning_after.py"
+    done = launch(program, 2, environ=environ, limit=120, cold=True)
+    assert (done.code, done.left) == (0, ()), done.text
+    (accuracy,) = re.findall(r"accuracy (\S+) %", done.out)
+    assert float(accuracy) > 75, done.text
