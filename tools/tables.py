@@ -77,8 +77,8 @@ NOTES = (
     "means that the option is accepted, with a warning. *Tape* is TensorFlow's "
     "`DistributedGradientTape`. *GPU* says how PyTorch copies values to host memory: in chunks "
     "while the GPU computes, or as whole tensors, which Keras always does. Every method "
-    "survives lost nodes, and every method works with FSDP2, but a job cannot have both. With "
-    "FSDP2, `staleness` is refused."
+    "survives lost nodes and works with FSDP2, also in the same job, within the "
+    "[limits of fault tolerance](fault-tolerance.md#limits). With FSDP2, `staleness` is refused."
 )
 
 
