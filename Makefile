@@ -33,7 +33,7 @@ SETUP = $(ANY_PYTHON) tools/setup_env.py --python "$(PYTHON)" --frameworks "$(FR
 	--device "$(DEVICE)" --versions "$(VERSIONS)" --mpi "$(MPI)"
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-keras test test-quick test-rest test-all test-floor test-ddp test-programs test-gpu bundle test-links test-slurm soak churn rough headline results matrix lint docs clean
+.PHONY: help setup demo demo-keras test test-quick test-rest test-all test-floor test-ddp test-programs test-gpu bundle test-links test-slurm soak churn rough papers headline results matrix lint docs clean
 
 help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*  ## /\1\t/p' $(MAKEFILE_LIST) | expand -t 12
@@ -119,6 +119,9 @@ churn: setup  ## train on hosts that are killed, stopped, cut off and come back;
 
 rough: setup  ## time long links, uneven steps, unequal machines and packet loss; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.rough $(ARGS)
+
+papers: setup  ## train a small ResNet by Horovod and by the papers' methods; takes an hour; needs root; ARGS=
+	@$(IN_VENV) .venv/bin/python -m benchmarks.papers $(ARGS)
 
 headline: setup  ## time whole runs on two hosts, against one machine and rivals; takes hours; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.headline $(ARGS)

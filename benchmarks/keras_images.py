@@ -18,11 +18,10 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.race.contenders import TUNED, Contender
-from benchmarks.race.launch import environment_of
+from benchmarks.race.launch import environment_of, horovodrun
 from benchmarks.race.saving import ROOT, add_save
-from benchmarks.testbed import LINK, Testbed, exit_on_sigterm, refusal
+from benchmarks.testbed import Testbed, exit_on_sigterm, refusal
 from gossip_hvd.analysis.simulation.problems.fashion import fashion_samples
-from gossip_hvd.transport.mpi.implementations import HOROVODRUN_BINDING
 from tools.tables import markdown
 
 HOSTS, LONGER = 4, 1.2
@@ -32,12 +31,10 @@ NAMES = {"horovod": "Horovod", "gossip_hvd": "our default"}
 def train(bed: Testbed, library: str, steps: int) -> dict[str, Any]:
     """Run one job, and return its seconds and test accuracy."""
     contender = Contender(library, "keras_images", env=TUNED if library == "horovod" else {})
-    launcher = ["horovodrun", "-np", f"{HOSTS}", "-H", bed.slots(1), "--network-interface", LINK]
-    launcher += ["--mpi", "--disable-cache", HOROVODRUN_BINDING]
     program = [sys.executable, "-m", f"benchmarks.race.programs.{contender.program}"]
     with tempfile.TemporaryDirectory(prefix="keras-") as folder:
         out = Path(folder, "result.json")
-        command = [*launcher, *program, library, f"{steps}", f"{out}"]
+        command = [*horovodrun(bed, 1), *program, library, f"{steps}", f"{out}"]
         bed.run(command, env=environment_of(contender, bed), cwd=ROOT, timeout=1800, check=True)
         return {"library": library, "steps": steps, **json.loads(out.read_text())}
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from benchmarks.race.contenders import Contender
 from benchmarks.race.saving import ROOT
-from benchmarks.testbed import Testbed
+from benchmarks.testbed import LINK, Testbed
 
 PEERS = ROOT / "build" / "peers"
 """The folder for other libraries."""
@@ -113,6 +113,14 @@ def _launcher(bed: Testbed, bench: Bench, contender: Contender) -> list[str]:
         )
         return [sys.executable, "-c", f"{main}; sys.exit(c.main())", "launch", *hosts]
     return bed.mpirun(bench.ranks)
+
+
+def horovodrun(bed: Testbed, ranks: int) -> list[str]:
+    """Return the start of a command for so many ranks on every host."""
+    from gossip_hvd.transport.mpi.implementations import HOROVODRUN_BINDING
+
+    where = ["-np", f"{len(bed.hosts) * ranks}", "-H", bed.slots(ranks), "--network-interface", LINK]
+    return ["horovodrun", *where, "--mpi", "--disable-cache", HOROVODRUN_BINDING]
 
 
 def environment_of(contender: Contender, bed: Testbed) -> dict[str, str]:

@@ -1,0 +1,1 @@
+"""The methods of the three papers against Horovod, in whole runs on real ranks."""
