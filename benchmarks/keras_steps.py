@@ -77,7 +77,7 @@ def main() -> str | None:
     """Measure; returns why it could not."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.keras_steps", description=__doc__)
     parser.add_argument("--only", nargs="+", choices=LAUNCHES, default=list(LAUNCHES))
-    parser.add_argument("--repeats", type=int, default=3)
+    parser.add_argument("--repeats", type=int, default=5)
     parser.add_argument("--steps", type=int, help="of each repeat")
     add_save(parser, "keras_steps")
     given = parser.parse_args()

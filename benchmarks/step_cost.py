@@ -96,7 +96,7 @@ def main() -> str | None:
     )
     numbers = range(len(ROWS))
     parser.add_argument("--rows", type=int, nargs="+", choices=numbers, default=numbers)
-    parser.add_argument("--blocks", type=int, default=5, help="turns of each library")
+    parser.add_argument("--blocks", type=int, default=7, help="turns of each library")
     add_save(parser, "step_cost")
     given = parser.parse_args()
     if reason := refusal():
