@@ -61,7 +61,9 @@ def table(runs: Sequence[Run]) -> str:
         baseline = curves.get(ENTRANTS[name].baseline or name)
         compared = curve.against(baseline) if baseline else ("", "")
         title = f"**{name}**" if baseline is curve else name
-        rows.append([title, curve.final("accuracy", 100, 2), curve.final("seconds", 1, 0), *compared])
+        rows.append(
+            [title, curve.final("accuracy", 100, 2), curve.final("seconds", 1, 0), *compared]
+        )
     head = ["", "final accuracy, %", "whole run, s", "to the target, s", "speed-up to the target"]
     return markdown(head, rows)
 

@@ -91,7 +91,8 @@ def main() -> str | None:
             f"Loss: {loss_of(hosts[0])} and {loss_of(hosts[1])} on the hosts, {loss_of(alone)} "
             f"alone, and {loss_of(other_seed)} alone with another seed."
         )
-        if missing > ROWS_OF_STEP or extra:
+        # Both hosts compute a whole step at the start, and one after the return.
+        if missing > ROWS_OF_STEP or extra > 2 * ROWS_OF_STEP:
             return "the hosts have not read the rows of one machine."
         if not all(is_in_order(rows_of(host), wanted) for host in hosts):
             return "the hosts have read the rows in another order."

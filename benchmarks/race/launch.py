@@ -119,7 +119,14 @@ def horovodrun(bed: Testbed, ranks: int) -> list[str]:
     """Return the start of a command for so many ranks on every host."""
     from gossip_hvd.transport.mpi.implementations import HOROVODRUN_BINDING
 
-    where = ["-np", f"{len(bed.hosts) * ranks}", "-H", bed.slots(ranks), "--network-interface", LINK]
+    where = [
+        "-np",
+        f"{len(bed.hosts) * ranks}",
+        "-H",
+        bed.slots(ranks),
+        "--network-interface",
+        LINK,
+    ]
     return ["horovodrun", *where, "--mpi", "--disable-cache", HOROVODRUN_BINDING]
 
 

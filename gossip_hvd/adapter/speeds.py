@@ -1,52 +1,33 @@
 """How all ranks agree on their shares of each step, for all frameworks.
 
 ``agree_on_division`` settles them before the first step, from each rank's batch size, accumulation
-and speed. A ``SpeedFollower`` keeps the size of a step, and moves samples between ranks when their
-measured speeds change. ``weigh_by_samples`` serves programs that divide their data themselves.
+and speed. ``weigh_by_samples`` serves programs that divide their data themselves.
 """
 
 from __future__ import annotations
 
-import logging
 import math
-import statistics
-import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from numbers import Real
 from typing import Any
 
 import numpy as np
 
 from gossip_hvd.adapter.registry import run_all_pending
-from gossip_hvd.collectives.named import Handle
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.output import warn
-from gossip_hvd.failures.waits import seconds_waited
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import ADVICE, gather_values
-from gossip_hvd.job.context import Session
-from gossip_hvd.job.sample_weight import DECLARED, LOADER, Position
-from gossip_hvd.job.shares import (
-    LEAST,
-    Batching,
-    Division,
-    balanced,
-    divide,
-    is_worthwhile,
-)
+from gossip_hvd.job.sample_weight import DECLARED, Position
+from gossip_hvd.job.shares import Batching, Division, balanced
 from gossip_hvd.job.step_division import NAME
 from gossip_hvd.rendezvous.run_folder import current_run, current_task
 from gossip_hvd.settings import setting
-
-log = logging.getLogger("gossip_hvd")
 
 AUTO = "auto"
 """As a speed: it is to be measured."""
 
 POSITIVE = "expected 1 sample or more"
-
-FIRST_WINDOW, WINDOW, WINDOW_SECONDS = 4, 8, 1.0
-"""Batches in a follower's first window; batches and seconds that a later one has at least."""
 
 UNMEASURED = (
     "with the speed 'auto' all machines keep their batches here, since the length of an epoch must "
@@ -102,16 +83,11 @@ def weigh_by_samples(batch_size: int) -> float:
 
 def declare_samples(sizes: Sequence[int]) -> None:
     """Weigh gradients and machines by these samples of each data rank in a step, from now on."""
-    declare_shares(sizes)
-    if len(set(sizes)) > 1:
-        session.current().sample_weight.use(DECLARED)
-
-
-def declare_shares(sizes: Sequence[int]) -> None:
-    """Weigh only the machines by these samples; for a caller that weighs its loss itself."""
     current = session.current()
     division = Division(sum(sizes), tuple(map(Batching, sizes)))
     current.sample_weight.declared = Position(division, current.data_shard[0])
+    if len(set(sizes)) > 1:
+        current.sample_weight.use(DECLARED)
 
 
 def is_count(value: object) -> bool:
@@ -158,9 +134,10 @@ def gather_settings(
     return [settings for *_, settings in every]
 
 
-def working_seconds() -> float:
-    """Read a clock that stands still while this rank waits for others."""
-    return time.monotonic() - seconds_waited()
+def declared_speed(option: object = None) -> float | None:
+    """Return this option or else ``GOSSIP_HVD_SPEED``, if it is a number."""
+    speed = setting("SPEED", option)
+    return float(speed) if is_speed(speed) else None
 
 
 def is_under_run() -> bool:
@@ -283,131 +260,3 @@ def _fits(work: Batching, limit: Batching, lowers_accumulation: bool) -> bool:
 def _described(work: Batching) -> str:
     passes = f"{work.accumulation} × " if work.accumulation > 1 else ""
     return f"{passes}{work.batch_size} samples"
-
-
-class SpeedFollower:
-    """The ranks' shares of every batch of one loader, by speeds that may change; equal on all.
-
-    Ranks measure their speeds over a window of batches and send them when it ends. All ranks read
-    them when the next window ends, so nobody waits for the message. The new shares hold from the
-    first batch that no rank's loader has begun to prefetch, which is the same batch on all ranks.
-    A rank that is lost keeps its share, for the machine that replaces it.
-
-    Args:
-        current: the running session.
-        batch_size: samples in a global batch.
-        caps: the most samples that each rank can take.
-        speeds: those that the ranks have declared; None to measure them.
-        ahead: the most batches that any rank prefetches.
-
-    Attributes:
-        batches: how many are complete, in all epochs.
-        caps: as given.
-        ahead: as given; a caller that learns it later raises it.
-        measures: whether speeds are measured.
-        window_seconds: the least time between two exchanges of speeds.
-        describe_places: returns the error for ranks that have reported these different places.
-    """
-
-    def __init__(
-        self,
-        current: Session,
-        batch_size: int,
-        caps: Sequence[int],
-        speeds: Sequence[float] | None,
-        ahead: int,
-    ) -> None:
-        self._session, self._batch_size, self.caps, self.ahead = current, batch_size, caps, ahead
-        self.batches, self.measures = 0, speeds is None and len(caps) > 1
-        self.window_seconds = WINDOW_SECONDS
-        self.describe_places: Callable[[Iterable[tuple[int, int]]], str] = _describe_places
-        self._measured: list[float] = []
-        self._sent: Handle | None = None
-        self.begin_with([(0, speeds or [1.0] * len(caps))])
-
-    def begin_with(self, schedule: Sequence[tuple[int, Sequence[float]]]) -> None:
-        """Go on from a ``schedule``; no loop may be under way."""
-        # Each has the first batch for which it holds, the speeds, and the shares of a full batch.
-        self._plans = [
-            (self.batches + delay, tuple(speeds), self._divided(speeds))
-            for delay, speeds in schedule
-        ]
-        self._begin_windows()
-
-    def schedule(self, batch: int) -> list[tuple[int, Sequence[float]]]:
-        """The speeds that hold from this batch on, each with the batches until it does."""
-        now = max(i for i, plan in enumerate(self._plans) if plan[0] <= batch)
-        return [(max(0, first - batch), [*speeds]) for first, speeds, _ in self._plans[now:]]
-
-    def ranks(self, batch: int) -> tuple[Batching, ...]:
-        """What each rank computes in the batch of this number, if that is full."""
-        shares = next(shares for first, _, shares in reversed(self._plans) if first <= batch)
-        return tuple(map(Batching, shares))
-
-    def notice_joins(self) -> bool:
-        """Begin a new window if a machine has joined, as that one does; returns whether one has."""
-        if has_joined := self._joins != self._session.joins:
-            self._begin_windows()
-        return has_joined
-
-    def complete(self, speed: float | None, place: tuple[int, int]) -> None:
-        """Count a batch.
-
-        Args:
-            speed: this rank's samples per second of work in it; None if it was no usual batch.
-            place: the epoch, and the samples of it that are done.
-        """
-        self.batches += 1
-        if not self.measures or self.notice_joins():
-            return
-        if speed is not None:
-            self._measured.append(speed)
-        if self.batches < self._window_end:
-            return
-        self._window_end += max(WINDOW, self._read(self._sent) if self._sent else 0)
-        # The median ignores a batch in which the program has saved or evaluated.
-        median = statistics.median(self._measured or [math.nan])
-        mine = np.array([self._session.data_shard[0], median, self.ahead, *place])
-        self._measured.clear()
-        operations = self._session.operations
-        name = operations.next_name(LOADER)
-        self._sent = operations.submit("allgather", name, [mine], [(1, len(mine))])
-
-    def _begin_windows(self) -> None:
-        self._window_end, self._joins = self.batches + FIRST_WINDOW, self._session.joins
-        self._sent = None
-        self._measured.clear()
-
-    def _divided(self, speeds: Sequence[float]) -> tuple[int, ...]:
-        return divide(self._batch_size, speeds, self.caps, LEAST)
-
-    def _read(self, sent: Handle) -> int:
-        """Plan by the speeds of the last window; returns the batches in ``WINDOW_SECONDS``."""
-        if not sent.done:  # Some rank is a whole window behind, and may wait for a round.
-            run_all_pending()
-        rows = sent.wait()[0].reshape(-1, 5)
-        if len(places := {(int(epoch), int(sample)) for *_, epoch, sample in rows}) > 1:
-            raise ConfigError(self.describe_places(places))
-        heard = {int(rank): float(speed) for rank, speed, *_ in rows}
-        if not all(map(is_speed, heard.values())):
-            return 0
-        # A lost rank gets the speed that its share stands for, beside the shares of the others.
-        old = self._plans[-1][2]
-        unit = sum(heard.values()) / max(1, sum(old[rank] for rank in heard))
-        speeds = tuple(heard.get(rank, max(1, share) * unit) for rank, share in enumerate(old))
-        shares = self._divided(speeds)
-        if is_worthwhile(old, shares, speeds):
-            while len(self._plans) > 1 and self._plans[1][0] <= self.batches:
-                del self._plans[0]
-            self._plans.append((self.batches + int(rows[:, 2].max()), speeds, shares))
-            if self._session.world.rank == 0:
-                log.info("gossip_hvd: the ranks' batches now have %s samples.", list(shares))
-        return math.ceil(self.window_seconds * sum(speeds) / self._batch_size)
-
-
-def _describe_places(places: Iterable[tuple[int, int]]) -> str:
-    return (
-        f"{LOADER}: the ranks were at different places, as (epoch, sample): {sorted(places)}. All "
-        "ranks must take the same batches, and call set_epoch and load_state_dict alike. Under "
-        "gossip.steps, pass loader=loader, so that a machine that returns learns the place."
-    )

@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import os
 import socket
-import statistics
 import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar
 
-from gossip_hvd.adapter.checks.slow_machines import TIMED_SECONDS, TIMED_STEPS
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.status_lines import StatusLines
 from gossip_hvd.adapter.totals import Totals
@@ -64,7 +62,6 @@ class JobStatus:
         folder: of this machine's ``run``.
 
     Attributes:
-        samples: of this rank in the present step, where the code that divides steps sets it.
         configured_samples: of this rank in a step by a trainer's settings; the last resort.
         latest: on a machine's first rank, the status of the job; empty until there is one.
     """
@@ -73,7 +70,6 @@ class JobStatus:
 
     def __init__(self, current: Session, folder: RunFolder) -> None:
         assert current.own_job is not None
-        self.samples: int | None = None
         self.configured_samples: int | None = None
         self.latest: Json = {}
         self._session = current
@@ -90,9 +86,7 @@ class JobStatus:
         self._has_requested_stop = False
         self._has_requested_leave = False
         self._logged_speedup: float | None = None
-
-        self._recent_samples: deque[int | None] = deque(maxlen=TIMED_STEPS)
-        self._measured: tuple[Mapping[str, float] | None, float | None] = (None, None)
+        self._has_trained = False
         self._step_seconds_alone: float | None = None
 
         task = folder.read(TASK) or {}
@@ -127,14 +121,14 @@ class JobStatus:
                     "Keras and Horovod's interface do not have that option."
                 )
         times = self._session.step_times
-        if times is not self._measured[0]:  # The previous step has ended a measurement.
-            self._measured = (times, self._samples_of_timed_steps(times))
         alone = self._step_seconds_alone
         saved = None if alone is None or not times else alone - times["compute_seconds"]
-        if self._totals.count_step(model, saved):
-            self._recent_samples.append(self._present_samples())
+        if self._totals.count_step(
+            model, saved, is_whole=bool(weight.step and weight.step.is_whole)
+        ):
             self._totals.count_absence(is_complete=self._machines >= self._most_machines)
-            if len(self._recent_samples) == 1:  # ``run`` restarts a program that has trained.
+            if not self._has_trained:  # ``run`` restarts a program that has trained.
+                self._has_trained = True
                 self.write_totals()
 
     @property
@@ -142,21 +136,6 @@ class JobStatus:
         """How many take part; the terminator sees only one node in a job that can lose none."""
         reporting = self._of_machines.copy().keys() & self._other_ranks
         return max(1 + len(reporting), len(self._session.terminator.nodes()))
-
-    def _present_samples(self) -> int | None:
-        data_rank = self._session.data_shard[0]
-        shares = self._session.sample_weight.shares or ()
-        if self.samples is not None:
-            return self.samples
-        return shares[data_rank] if data_rank < len(shares) else self.configured_samples
-
-    def _samples_of_timed_steps(self, times: Mapping[str, float] | None) -> float | None:
-        """Return the mean samples of the steps that were timed, since shares may change."""
-        known = [one for one in self._recent_samples if one is not None]
-        if not (known and times):
-            return None
-        timed = 1 + int(TIMED_SECONDS / times["step_seconds"])
-        return statistics.fmean(known[-timed:])
 
     def end_job(self) -> None:
         """Note whether the machines hold one model; call it when they have been compared."""
@@ -303,11 +282,11 @@ class JobStatus:
             self._traffic.clear()  # Training has not begun, or a model is gone.
         self._traffic.append((now, sent))
         since, sent_before = self._traffic[0]
-        times, samples = self._measured
+        times = self._session.step_times
         return {
             "data_rank": self._session.data_shard[0],
             "step": self._present_step(),
-            "samples": samples,
+            "samples": times and (times["samples"] or self.configured_samples),
             "times": times,
             "bits": 8 * (sent - sent_before) / (now - since) if now > since else None,
         }
@@ -334,8 +313,8 @@ def machine_report(reports: Sequence[Json], ranks: int) -> Json:
 def job_status(reports: Sequence[Json], known: Collection[int] = ()) -> Json:
     """Return the status of the job from the reports of its machines; None is what is not known.
 
-    ``speedup`` is the job's samples a second over those that its fastest machine would compute if
-    it never waited. Without batch sizes, all ranks are assumed to have the same.
+    ``speedup`` is ``step_seconds_alone`` over the job's step. ``is_measured`` says whether whole
+    steps were timed for it; otherwise it is an upper bound.
 
     Args:
         reports: of the machines that take part now.
@@ -367,16 +346,33 @@ def job_status(reports: Sequence[Json], known: Collection[int] = ()) -> Json:
         together = sum(
             count / max(times["step_seconds"], times["compute_seconds"]) for count, times in work
         )
-        speedup = together / _best_rate(work)
+        if alone := step_seconds_alone(reports):
+            speedup = together * alone / sum(count for count, _ in work)
         if _are_samples_known(reports):
             samples_per_second = together
-    return {"machines": machines, "samples_per_second": samples_per_second, "speedup": speedup}
+    return {
+        "machines": machines,
+        "samples_per_second": samples_per_second,
+        "speedup": speedup,
+        "is_measured": _is_measured(work),
+    }
 
 
 def step_seconds_alone(reports: Sequence[Json]) -> float | None:
-    """Return the seconds that the fastest machine needs for all samples of a step, if known."""
+    """Return the seconds that the fastest machine needs for all samples of a step, if known.
+
+    Under ``same_batch`` they are measured. Otherwise time counts as proportional to the samples,
+    and without batch sizes all ranks are assumed to have the same.
+    """
     work = _work_of(reports)
+    if _is_measured(work):
+        seconds = [times.get("whole_seconds", 0) for _, times in work]
+        return min(seconds) if all(seconds) else None
     return sum(count for count, _ in work) / _best_rate(work) if work else None
+
+
+def _is_measured(work: Sequence[tuple[float, Json]]) -> bool:
+    return any("whole_seconds" in times for _, times in work)
 
 
 def _are_samples_known(reports: Sequence[Json]) -> bool:

@@ -51,7 +51,7 @@ def status_line(status: Status, step: int) -> str:
 
 
 def verdict(status: Status) -> str:
-    """Say whether the job is faster than its fastest machine alone; the ratio is an upper bound."""
+    """Say whether the job is faster than its fastest machine alone."""
     speedup = status["speedup"]
     if len(status["machines"]) == 1:
         return "this machine trains alone"
@@ -59,4 +59,5 @@ def verdict(status: Status) -> str:
         return "the speed is not measured yet"
     if round(speedup, 2) < 1:
         return f"SLOWER than one machine ({speedup:.2f} times)"
-    return f"up to {speedup:.2f} times as fast as one machine"
+    bound = "" if status.get("is_measured") else "up to "
+    return f"{bound}{speedup:.2f} times as fast as one machine"

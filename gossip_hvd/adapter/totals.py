@@ -50,12 +50,15 @@ class Totals:
         self._counted_until = time.monotonic()
         self._waited = seconds_waited()
 
-    def count_step(self, model: int, saved_seconds: float | None) -> bool:
+    def count_step(
+        self, model: int, saved_seconds: float | None, *, is_whole: bool = False
+    ) -> bool:
         """Count a step of one model; optimizers that take turns, as a GAN's do, share a step.
 
         Args:
             model: its number.
             saved_seconds: a step alone minus this machine's computation; None if not measured yet.
+            is_whole: whether this machine has computed all samples, and so saved nothing.
 
         Returns:
             Whether this was a further step of the training.
@@ -70,7 +73,7 @@ class Totals:
         if self._steps_by_model[model] <= self._steps:
             return False
         self._steps += 1
-        self._unmeasured_steps += 1
+        self._unmeasured_steps += not is_whole
         if saved_seconds is not None:
             self._seconds_alone += self._unmeasured_steps * saved_seconds
             self._unmeasured_steps = 0

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, Protocol
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.reports import Reports
@@ -25,6 +26,20 @@ class Hooked(Protocol):
 
     def hook_new(self) -> None:
         """Add the hooks that are missing."""
+
+
+class DividedStep(NamedTuple):
+    """How the present step is divided under ``same_batch``.
+
+    Attributes:
+        shares: the rows of each data rank in a divided step.
+        is_whole: whether every machine computes all rows in this one.
+        fraction: this machine's time for its share over that for a whole step; None at first.
+    """
+
+    shares: tuple[int, ...]
+    is_whole: bool
+    fraction: float | None
 
 
 class Position:
@@ -52,6 +67,11 @@ class Position:
         if self._cached is None or self._cached[0] != key:
             self._cached = key, division.weights(step, self._rank, nodes, self._loss_mean)
         return self._cached[1][nth_pass]
+
+    @property
+    def shares(self) -> tuple[int, ...]:
+        """The samples of each data rank in a full step."""
+        return self.division.shares
 
     def index(self, optimizer: object) -> int:
         """The number of the micro-batch."""
@@ -128,6 +148,10 @@ class SampleWeight:
         divides_data: whether ``GOSSIP_HVD_SPEED`` decides the size of the program's batches.
         how_to_divide: if not, an adapter's own advice on how to get that; a sentence or empty.
         same_batch: whether the machines divide the steps of one machine; see ``step_division.py``.
+        step: how they divide the present one; None before the first.
+        has_computed_whole: whether this machine has computed a whole step after its first one.
+        has_batch_norm: whether the model that was attached last trains such a layer.
+        before_step: what ``gossip.steps`` calls, once machines have joined.
         wants_same_batch: whether the user has asked for that.
         offers_same_batch: whether the program is a trainer, for which that needs only an option.
         follows_speeds: whether a loader measures every step, to divide batches by speed.
@@ -140,6 +164,10 @@ class SampleWeight:
         self.declared: Position | None = None
         self.user = self.how_to_divide = ""
         self.divides_data = False
+        self.step: DividedStep | None = None
+        self.has_computed_whole = False
+        self.has_batch_norm = False
+        self.before_step: Sequence[Callable[[], object]] = ()
         self.same_batch = self.wants_same_batch = self.offers_same_batch = False
         self.is_uneven = self.accumulation_differs = self.in_graph = False
         self.follows_speeds, self.timers = False, weakref.WeakSet[object]()
@@ -160,7 +188,14 @@ class SampleWeight:
     @property
     def shares(self) -> tuple[int, ...]:
         """The samples of each data rank in a full step; empty if they are not known."""
-        return () if self.position is None else self.position.division.shares
+        if self.position is not None and self.position.shares:
+            return self.position.shares
+        return self.step.shares if self.step else ()
+
+    def place_of(self, rank: int) -> tuple[int, int]:
+        """Return the first data rank of this one's machine, and its position in the machine."""
+        node = sorted(next(node for node in self.nodes if rank in node))
+        return node[0], node.index(rank)
 
     def require_same_batch(self) -> None:
         """Raise ConfigError if the user has asked for ``same_batch``, and nothing provides it."""

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from gossip_hvd.failures.output import say
+from gossip_hvd.failures.output import say, warn
 from gossip_hvd.job import session
 from gossip_hvd.quantities import amount, duration
 from gossip_hvd.rendezvous.run_folder import TRANSFER, current_run
@@ -43,6 +43,13 @@ def say_on_each_machine(text: str) -> None:
         speaks = os.environ.get("LOCAL_RANK", "0") in ("0", "-1")
     if speaks:
         say(f"gossip_hvd: {text}\n")
+
+
+def warn_on_each_machine(text: str) -> None:
+    """Log a warning on one rank of every such machine, unless the text is empty."""
+    current = session.current()
+    if text and current.world.rank == current.reporting_rank:
+        warn(text)
 
 
 def tell_at_start(line: Line, sentence: str) -> None:

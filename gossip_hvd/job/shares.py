@@ -241,8 +241,3 @@ def duration(shares: Sequence[float], speeds: Sequence[float]) -> float:
 def throughput(shares: Sequence[float], speeds: Sequence[float]) -> float:
     """The samples that all ranks finish in a time, if each step waits for the slowest."""
     return sum(shares) / duration(shares, speeds)
-
-
-def is_worthwhile(old: Sequence[int], new: Sequence[int], speeds: Sequence[float]) -> bool:
-    """Whether the new shares make a step so much shorter that ranks should change to them."""
-    return duration(new, speeds) < (1 - WORTHWHILE) * duration(old, speeds)

@@ -9,31 +9,18 @@ from __future__ import annotations
 
 import itertools
 import math
-import statistics
-from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job.shares import LEAST, divide, duration
-
-TIMED_STEPS = 15
-"""A machine's speed is the median over at most so many steps, since the last change of shares."""
-
-LEAST_GAIN, NOISE = 0.05, 0.4
-"""New shares must shorten a step by ``LEAST_GAIN + NOISE / timed steps`` of its time."""
+from gossip_hvd.job.shares import LEAST, Nodes, divide
 
 ASSUMED_BATCH_SIZE = 64
 """Shares of a batch whose size the loader does not tell are planned as if it had so many rows."""
 
 NAME = "--same-batch (same_batch=True)"
-
-OTHER_WAY = (
-    f"Raise the batch size or the accumulation, use fewer machines, or leave out {NAME}, so that "
-    "each machine has a batch of its own."
-)
 
 
 class StepShape(NamedTuple):
@@ -43,11 +30,13 @@ class StepShape(NamedTuple):
         ranks: its processes, usually one for each GPU.
         batch_size: the rows of one pass on one rank; None if the loader does not tell.
         passes: the accumulation.
+        devices: the GPUs among which ``DataParallel`` divides a rank's batch.
     """
 
     ranks: int
     batch_size: int | None
     passes: int
+    devices: int = 1
 
     @property
     def rows(self) -> int:
@@ -57,6 +46,8 @@ class StepShape(NamedTuple):
     def __str__(self) -> str:
         processes = "1 process" if self.ranks == 1 else f"{self.ranks} processes"
         size = self.batch_size or "unknown size"
+        if self.devices > 1:
+            size = f"{size} for {self.devices} GPUs"
         return f"{processes} × a batch of {size} × an accumulation of {self.passes}"
 
 
@@ -97,12 +88,21 @@ class Piece(NamedTuple):
     Attributes:
         number: of the pass in the step.
         rows: their positions in the pass; None for all.
-        is_repeated: whether every machine computes it, since it is too small to divide.
+        part: the fraction of the pass that it stands for; 1/n if all n machines compute it whole.
     """
 
     number: int
     rows: tuple[int, ...] | None = None
-    is_repeated: bool = False
+    part: float = 1.0
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether other machines compute the same rows."""
+        return self.rows is None and self.part < 1
+
+    def select(self, indices: list[Any]) -> list[Any]:
+        """Return its own of the pass's indices."""
+        return indices if self.rows is None else [indices[row] for row in self.rows]
 
 
 @dataclass(frozen=True)
@@ -114,6 +114,10 @@ class StepDivision:
         speeds: of the same machines, in any unit.
         interleaved: whether a machine deals single rows to its ranks in turn, as PyTorch's
             ``DistributedSampler`` does, and not whole batches, as Accelerate does.
+        may_divide_passes: whether the program can leave passes out.
+        is_whole: whether every machine computes the whole step, so that it can be timed.
+        caps: the most rows of each, if single ranks divide a batch that no machine would compute
+            alone. Their shares need not be even, and one that is lost keeps its share.
 
     Example:
         >>> from gossip_hvd.job.step_division import StepDivision, StepShape
@@ -125,56 +129,116 @@ class StepDivision:
     shapes: Mapping[int, StepShape]
     speeds: Mapping[int, float]
     interleaved: bool = False
+    may_divide_passes: bool = True
+    is_whole: bool = False
+    caps: Sequence[int] = ()
 
     @property
+    def rows(self) -> int:
+        """The rows of a full step."""
+        return next(iter(self.shapes.values())).rows
+
+    @cached_property
     def has_equal_shapes(self) -> bool:
         """Whether each rank has a counterpart with the same batches on every other machine."""
-        return len(set(self.shapes.values())) == 1
+        return len({shape._replace(devices=1) for shape in self.shapes.values()}) == 1
 
-    @property
+    @cached_property
     def divides_passes(self) -> bool:
         """Whether machines compute whole passes."""
-        return self._units_of_passes >= len(self.shapes)
+        return self.may_divide_passes and self._units_of_passes >= len(self.shapes)
 
-    @property
+    @cached_property
     def units(self) -> int:
         """The number of units in a full step."""
-        return self._units_of_passes if self.divides_passes else self._units_of_rows
+        return self._units_of_passes if self.divides_passes else self._units_of(self._multiple)
 
     @cached_property
     def shares(self) -> dict[int, int]:
         """The units of each machine in a full step."""
         return self._divided(self.units)
 
+    @cached_property
+    def parts(self) -> dict[int, float]:
+        """The fraction of a full step that each machine computes, unless the step is whole."""
+        return {machine: max(1, share) / self.units for machine, share in self.shares.items()}
+
     @property
     def has_smallest_share(self) -> bool:
         """Whether some machine's share cannot become smaller."""
         return min(self.shares.values()) <= self._least
 
-    def require_divisible(self) -> None:
-        """Raise ConfigError if a full step has fewer units than there are machines."""
-        if self.units < len(self.shapes):
-            described = " and ".join(sorted({f"{shape}" for shape in self.shapes.values()}))
-            raise ConfigError(
-                f"a step of {described} cannot be divided among {len(self.shapes)} machines, "
-                f"since each needs a pass, or a row of every batch. {OTHER_WAY}"
-            )
+    def among(self, machines: Collection[int]) -> StepDivision:
+        """Return the division when only these machines are left."""
+        if self.caps or self.shapes.keys() == set(machines):
+            return self
+        return replace(self, shapes={m: one for m, one in self.shapes.items() if m in machines})
 
-    def pieces(self, machine: int, sizes: Sequence[int], *, whole: bool = False) -> list[Piece]:
+    # Messages ----------------------------------------------------------------------------------
+
+    def require_divisible(self, to_divide_passes: str, has_batch_norm: bool = False) -> None:
+        """Raise ConfigError if a full step is too small for the machines.
+
+        Args:
+            to_divide_passes: the advice, with ``{}`` for the number of machines.
+            has_batch_norm: whether the model needs two rows on each GPU.
+        """
+        machines = len(self.shapes)
+        rows = LEAST if has_batch_norm else 1
+        is_trivial = self.divides_passes or self.is_whole or machines == 1
+        if is_trivial or self._units_of(self._devices) >= rows * machines:
+            return
+        described = " and ".join(sorted({f"{shape}" for shape in self.shapes.values()}))
+        needed = "two rows of every batch, for batch norm" if rows > 1 else "a row of every batch"
+        raise ConfigError(
+            f"a step of {described} cannot be divided among {machines} machines, since each GPU "
+            f"needs {needed}. Raise the batch size, {to_divide_passes.format(machines)}, use fewer "
+            f"machines, or leave out {NAME}, so that each machine has a batch of its own."
+        )
+
+    def describe(self, machine: int) -> str:
+        """Say how the machines divide a step, for the lines at the start."""
+        shape = self.shapes[machine]
+        step = f"{shape.rows} rows" if shape.batch_size else "the loader's batches"
+        if len(self.shapes) == 1:
+            return f"A step has {step}."
+        if self.units < len(self.shapes):
+            return f"Every machine computes all {step}: their batch sizes have no common divisor."
+        divided = f"its {shape.passes} passes" if self.divides_passes else "the rows of each batch"
+        return f"A step has {step}, as on one machine, and the machines divide {divided}."
+
+    def assumption(self, to_divide_passes: str) -> str:
+        """Return the warning for a loss that is not known; empty unless rows are divided."""
+        if self.divides_passes or len(self.shapes) == 1:
+            return ""
+        return (
+            f"{NAME} divides the rows of each batch, which is right only if the loss is a "
+            "mean over independent rows. A summed loss, class weights, ignored labels, Dice, "
+            "mixup, triplets, in-batch negatives and batch norm give another gradient than on one "
+            f"machine. For these, {to_divide_passes.format(len(self.shapes))}, so that machines "
+            "take whole batches, or leave the option out."
+        )
+
+    # A rank's pieces ---------------------------------------------------------------------------
+
+    def pieces(self, machine: int, sizes: Sequence[int], *, is_last: bool = False) -> list[Piece]:
         """Return what a rank of this machine computes; at least one piece, if there is a pass.
 
         Args:
             machine: its number.
             sizes: the rows of each pass that the rank's program has made for the step. They
                 matter only where rows are divided.
-            whole: whether every machine computes the whole step.
+            is_last: whether the step may be short, so that each machine pads it for its own ranks.
         """
         numbers = range(len(sizes))
-        if not (whole or self.divides_passes):
-            return [self._rows_of_pass(machine, number, sizes[number]) for number in numbers]
+        whole = [Piece(number, part=1 / len(self.shapes)) for number in numbers]
+        if self.is_whole or (is_last and not self.has_equal_shapes):
+            return whole
+        if not self.divides_passes:
+            return [self._rows_of_pass(machine, n, sizes[n]) or whole[n] for n in numbers]
         units = len({self.unit_of(machine, number, 0) for number in numbers})
-        if whole or units < len(self.shapes):
-            return [Piece(number, is_repeated=True) for number in numbers]
+        if units < len(self.shapes):
+            return whole
         own = self._own_units(machine, units)
         return [Piece(number) for number in numbers if self.unit_of(machine, number, 0) in own]
 
@@ -182,85 +246,77 @@ class StepDivision:
         """Return the unit of a row, by the number of its pass and its position there."""
         shape = self.shapes[machine]
         if self.divides_passes:
-            return number // (shape.passes // self._units_of_passes)
+            return number // (shape.passes // self.units)
         if self.has_equal_shapes:
-            return row
-        return row // self._rows_in_unit(shape) % self._units_of_rows
+            return row // self._multiple
+        return row // (self._multiple * self._dealt_together(shape)) % self.units
 
-    def _rows_of_pass(self, machine: int, number: int, size: int) -> Piece:
-        units = size if self.has_equal_shapes else self.units
+    def _rows_of_pass(self, machine: int, number: int, size: int) -> Piece | None:
+        units = size // self._multiple if self.has_equal_shapes else self.units
         if units < self._least * len(self.shapes):
-            return Piece(number, is_repeated=True)
+            return None
         own = self._own_units(machine, units)
-        rows = tuple(row for row in range(size) if self.unit_of(machine, number, row) in own)
-        return Piece(number, rows) if rows else Piece(number, is_repeated=True)
+        of_rows = (min(self.unit_of(machine, number, row), units - 1) for row in range(size))
+        rows = tuple(row for row, unit in enumerate(of_rows) if unit in own)
+        return Piece(number, rows, len(rows) / size) if rows else None
 
     def _own_units(self, machine: int, units: int) -> range:
-        shares = self._divided(units)
+        shares = self.shares if units == self.units else self._divided(units)
         ends = dict(zip(shares, itertools.accumulate(shares.values()), strict=True))
         return range(ends[machine] - shares[machine], ends[machine])
 
     def _divided(self, units: int) -> dict[int, int]:
         machines = sorted(self.shapes)
         speeds = [self.speeds[machine] for machine in machines]
-        shares = divide(units, speeds, [units] * len(machines), self._least)
+        shares = divide(units, speeds, self.caps or [units] * len(machines), self._least)
         return dict(zip(machines, shares, strict=True))
+
+    @cached_property
+    def _devices(self) -> int:
+        return math.lcm(*(shape.devices for shape in self.shapes.values()))
+
+    @cached_property
+    def _multiple(self) -> int:
+        """Shares are multiples of the GPUs, and even if the batch is, since mixup pairs rows."""
+        has_pairs = self._units_of(2 * self._devices) >= len(self.shapes) > 1 and not self.caps
+        return 2 * self._devices if has_pairs else self._devices
 
     @property
     def _least(self) -> int:
         """The units that every machine gets; batch norm needs two rows."""
-        has_room = self.units >= LEAST * len(self.shapes)
-        return LEAST if has_room and not self.divides_passes else 1
+        is_single = not self.divides_passes and self._multiple == self._devices
+        return LEAST if is_single and self.units >= LEAST * len(self.shapes) else 1
 
     @property
     def _units_of_passes(self) -> int:
         return math.gcd(*(shape.passes for shape in self.shapes.values()))
 
-    @property
-    def _units_of_rows(self) -> int:
-        shapes = self.shapes.values()
+    def _units_of(self, multiple: int) -> int:
+        """Return the units of a pass, if each has a multiple of so many rows."""
         sizes = [
-            divmod(shape.batch_size or ASSUMED_BATCH_SIZE, self._rows_in_unit(shape))
-            for shape in shapes
+            divmod(shape.batch_size or ASSUMED_BATCH_SIZE, multiple * self._dealt_together(shape))
+            for shape in self.shapes.values()
         ]
         return 1 if any(rest for _, rest in sizes) else math.gcd(*(size for size, _ in sizes))
 
-    def _rows_in_unit(self, shape: StepShape) -> int:
+    def _dealt_together(self, shape: StepShape) -> int:
         """Consecutive rows of a rank's pass that no machine can divide among its ranks."""
         if not self.interleaved:
             return 1
         return math.lcm(*(one.ranks for one in self.shapes.values())) // shape.ranks
 
 
-class MeasuredSpeeds:
-    """Follows the times of real steps; all ranks give it the same numbers, and so agree."""
+def gradient_weight(parts: Mapping[int, float], machine: int, nodes: Nodes) -> float:
+    """Return the factor by which the mean gradient of all ranks is the sum over the machines.
 
-    def __init__(self) -> None:
-        self._seconds: defaultdict[int, deque[float]] = defaultdict(
-            lambda: deque(maxlen=TIMED_STEPS)
-        )
-        self._fewest_steps = 1
-
-    def add(self, seconds: Mapping[int, float]) -> None:
-        """Note how long each machine has computed in a step with the present shares."""
-        for machine, time in seconds.items():
-            self._seconds[machine].append(max(time, 1e-6))
-
-    def better_division(self, present: StepDivision) -> StepDivision | None:
-        """Return a division that is clearly faster, if there is one, and then begin anew."""
-        shares = present.shares
-        steps = min(len(self._seconds[machine]) for machine in shares)
-        if steps < self._fewest_steps:
-            return None
-        speeds = {m: share / statistics.median(self._seconds[m]) for m, share in shares.items()}
-        better = StepDivision(present.shapes, speeds, present.interleaved)
-        before = duration([*shares.values()], [*speeds.values()])
-        after = duration([*better.shares.values()], [*speeds.values()])
-        if after > before * (1 - LEAST_GAIN - NOISE / steps):
-            return None
-        self._seconds.clear()
-        self._fewest_steps = 3  # A new batch size may slow one step, which a median ignores.
-        return better
+    Args:
+        parts: by machine, the fraction of the step that it computes; 0 if its rows do not count.
+        machine: this rank's.
+        nodes: those that take part now. If one is lost, the others' rows stand for the whole step.
+    """
+    ranks = {min(node): len(node) for node in nodes}
+    computed = sum(part for one, part in parts.items() if one in ranks)
+    return sum(ranks.values()) / ranks[machine] / computed if parts[machine] else 0.0
 
 
 def describe_grown_batch(rows: int | None, *, is_divided: bool) -> str:

@@ -20,7 +20,7 @@ MERGE = """\
 FOR_PYTORCH = f"""\
     from gossip_hvd.torch import ddp
     # In place of the training loader, so that the machines divide the data:
-    sampler = ddp.DistributedSampler(data)
+    sampler = ddp.DistributedSampler(data){{drop_last}}
     loader = DataLoader(data, {{batches}})
     # Before the training loop:
     gossip = ddp.attach(model, optimizer, recipe="sparse")
@@ -31,7 +31,7 @@ FOR_PYTORCH = f"""\
 FOR_FABRIC = f"""\
     from gossip_hvd.torch import ddp
     # In place of the training loader and its setup_dataloaders:
-    sampler = ddp.DistributedSampler(data)
+    sampler = ddp.DistributedSampler(data){{drop_last}}
     loader = DataLoader(data, {{batches}})
     loader = fabric.setup_dataloaders(loader, use_distributed_sampler=False)
     # Before the training loop, after setup:
@@ -89,6 +89,7 @@ def _lines_for_this_loop() -> str:
     if accelerate is not None and accelerate.is_initialized():
         return FOR_ACCELERATE_WITH_SAME_BATCH if same_batch else FOR_ACCELERATE
     batches = SAME_BATCH if same_batch else OWN_BATCHES
+    drop_last = "  # with drop_last=True, if the loader had it" if same_batch else ""
     callers = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(None)]
     uses_fabric = any(name.endswith("fabric.wrappers") for name in callers)
-    return (FOR_FABRIC if uses_fabric else FOR_PYTORCH).format(batches=batches)
+    return (FOR_FABRIC if uses_fabric else FOR_PYTORCH).format(batches=batches, drop_last=drop_last)

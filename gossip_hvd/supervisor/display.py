@@ -54,8 +54,10 @@ def end_line(totals: Status) -> str:
     if totals["seconds_alone"] is None:
         line += " (too short to compare with one machine)."
     else:
-        work = "" if totals["same_batch"] else " for these samples"
-        line += f" (one machine: at most about {duration(totals['seconds_alone'])}{work})."
+        alone = f"about {duration(totals['seconds_alone'])}"
+        if not totals["same_batch"]:
+            alone = f"at most {alone} for these samples"
+        line += f" (one machine: {alone})."
     if away := totals.get("longest_away"):
         line += f" A machine was away for {duration(away)} in all."
     if totals["machines"] == 1:

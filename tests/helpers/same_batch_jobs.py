@@ -11,7 +11,7 @@ import torch
 import torch._dynamo  # An optimizer imports it, which each fork would repeat.
 from forked_machines import require, run_job, say
 
-from gossip_hvd.adapter import job_logs
+from gossip_hvd.adapter import job_logs, step_planner
 
 job_logs.TIMEOUT = math.inf  # A row of logs that is dropped must fail a case, and not only slow it.
 
@@ -61,11 +61,17 @@ def rows_by_step(ends):
 
 
 def require_same_rows(plain, job, repeated=()):
-    """Every row of a step is computed once, except in the steps that are too small to divide."""
+    """Every row of a step is computed once, except in steps that are timed whole or too small."""
     wanted, found = rows_by_step(plain), rows_by_step(job)
-    for step in repeated:
+    for step in {1, 2, *repeated}:
         wanted[step], found[step] = set(wanted[step]), set(found[step])
     assert found == wanted, f"{found}\n{wanted}"
+
+
+def wrong_steps(plain, job):
+    """The steps in which the machines have neither divided the rows nor each computed all."""
+    wanted, found = rows_by_step(plain), rows_by_step(job)
+    return {step for step, rows in wanted.items() if found[step] not in (rows, sorted(2 * rows))}
 
 
 def shares_of(end):
@@ -86,6 +92,6 @@ def refused(program, words, machines=2, ranks=1, options=EXACT):
 class VirtualClock:
     """Times the steps in place of the real clock, so that a busy computer changes no share."""
 
-    def __init__(self, module):
+    def __init__(self):
         self.now = 0.0
-        module.working_seconds = lambda: self.now
+        step_planner.working_seconds = lambda: self.now

@@ -13,7 +13,6 @@ from gossip_hvd.job.shares import (
     balanced,
     divide,
     duration,
-    is_worthwhile,
     throughput,
 )
 
@@ -52,13 +51,6 @@ def test_known_shares() -> None:
     assert divide(10, [3.0] * 4, [10] * 4) == (3, 3, 2, 2)
     assert divide(10, [1000, 1], [10, 10], least=2) == (8, 2)
     assert divide(2, [1, 1, 1], [9] * 3, least=2) == (1, 1, 0)
-
-
-def test_noise_changes_no_shares() -> None:
-    speeds = [1.0, 1.02, 0.99, 1.0]
-    assert not is_worthwhile([100] * 4, divide(400, speeds, [400] * 4), speeds)
-    speeds = [1.0, 1.0, 0.9, 1.0]
-    assert is_worthwhile([100] * 4, divide(400, speeds, [400] * 4), speeds)
 
 
 def divisions(count: int):

@@ -8,12 +8,8 @@ import random
 import pytest
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job.step_division import (
-    MeasuredSpeeds,
-    StepDivision,
-    StepShape,
-    require_same_step,
-)
+from gossip_hvd.job.speed_meter import SpeedMeter, Timing
+from gossip_hvd.job.step_division import StepDivision, StepShape, require_same_step
 
 
 def passes_of(shape, rank, interleaved):
@@ -36,7 +32,7 @@ def test_every_row_of_a_step_is_computed_once_whatever_the_shapes_and_speeds(int
         division = StepDivision(machines, speeds, interleaved)
         if division.units < len(machines):
             with pytest.raises(ConfigError, match="cannot be divided"):
-                division.require_divisible()
+                division.require_divisible("")
             continue
         divided += 1
         computed = []
@@ -52,10 +48,10 @@ def test_every_row_of_a_step_is_computed_once_whatever_the_shapes_and_speeds(int
 
 def test_a_step_that_is_too_short_is_computed_by_all():
     division = StepDivision(dict.fromkeys((0, 1), StepShape(1, 2, 4)), {0: 1, 1: 1})
-    assert [division.pieces(machine, [2]) for machine in (0, 1)] == [[(0, None, True)]] * 2
+    assert [division.pieces(machine, [2]) for machine in (0, 1)] == [[(0, None, 0.5)]] * 2
     division = StepDivision(dict.fromkeys((0, 1), StepShape(1, 8, 1)), {0: 9, 1: 1})
-    assert division.pieces(1, [8]) == [(0, (6, 7), False)]  # Batch norm needs two rows.
-    assert division.pieces(1, [3]) == [(0, None, True)]
+    assert division.pieces(1, [8]) == [(0, (6, 7), 0.25)]  # Batch norm needs two rows.
+    assert division.pieces(1, [3]) == [(0, None, 0.5)]
 
 
 def test_unequal_steps_are_refused_with_the_setting_that_fits():
@@ -65,34 +61,65 @@ def test_unequal_steps_are_refused_with_the_setting_that_fits():
         require_same_step({"a": StepShape(4, 2, 1), "b": StepShape(3, 2, 1)}, "passes")
 
 
-def follow(speeds, noise, steps=60):
-    """Return the shares of each step, if a step has a fixed cost of half a pass."""
-    generator, measured, history = random.Random(1), MeasuredSpeeds(), []
-    division = StepDivision(dict.fromkeys((0, 1), StepShape(1, 1, 16)), {0: 1, 1: 1})
-    for _ in range(steps):
-        shares = division.shares
-        history.append((*shares.values(),))
-        seconds = {m: (share + 0.5) / speeds[m] for m, share in shares.items()}
-        measured.add({m: time * generator.uniform(1, 1 + noise) for m, time in seconds.items()})
-        division = measured.better_division(division) or division
-    return history
+def two_machines(shape, speeds=(1, 1)):
+    return StepDivision(dict.fromkeys((0, 1), shape), dict(enumerate(speeds)))
 
 
-def test_shares_reach_the_speeds_in_two_steps_and_ignore_noise():
-    assert set(follow((1, 1 / 3), noise=0.1)[2:]) == {(12, 4)}
-    assert follow((1, 1 / 3), noise=0)[1] == (12, 4)
-    assert follow((1, 1 / 2), noise=0)[1:3] == [(8, 8), (11, 5)]
-    assert set(follow((1, 1), noise=0.3)) == {(8, 8)}
+@pytest.mark.parametrize(("size", "devices", "multiple"), [(10, 1, 2), (15, 3, 3), (24, 4, 8)])
+def test_shares_are_even_and_multiples_of_the_gpus_if_the_batch_is(size, devices, multiple):
+    for speed in (0.01, 0.4, 1, 1.7):
+        division = two_machines(StepShape(1, size, 1, devices), (1, speed))
+        shares = [len(division.pieces(machine, [size])[0].rows) for machine in (0, 1)]
+        assert (sum(shares), shares[0] % multiple) == (size, 0)
+        for short in range(2, size):
+            pieces = [division.pieces(machine, [short])[0] for machine in (0, 1)]
+            assert sum(one.part for one in pieces) == pytest.approx(1)
+            assert all(one.is_repeated or len(one.rows) >= 2 * devices for one in pieces)
 
 
-def test_one_slow_step_after_a_change_does_not_change_the_shares_again():
-    measured = MeasuredSpeeds()
-    measured.add({0: 1, 1: 3})
-    division = StepDivision(dict.fromkeys((0, 1), StepShape(1, 1, 16)), {0: 1, 1: 1})
-    division = measured.better_division(division)
-    for seconds in (30, 1.5, 1.5, 1.5):
-        measured.add({0: 1.5, 1: seconds})
-        assert measured.better_division(division) is None
+def test_too_few_rows_for_batch_norm_or_for_the_gpus_are_refused():
+    two_machines(StepShape(1, 3, 1)).require_divisible("")
+    two_machines(StepShape(1, 2, 2)).require_divisible("", has_batch_norm=True)
+    with pytest.raises(ConfigError, match=r"for batch norm.*accumulate 2"):
+        two_machines(StepShape(1, 3, 1)).require_divisible("accumulate {}", has_batch_norm=True)
+    with pytest.raises(ConfigError, match="a batch of 4 for 4 GPUs"):
+        two_machines(StepShape(1, 4, 1, 4)).require_divisible("")
+
+
+def follow(slowness, fixed=0.03, noise=0.0):
+    """Return the first machine's rows of 32 in each step, and the meter.
+
+    ``slowness`` is that of the second machine, by step. The first two steps are whole.
+    """
+    generator, meter, history = random.Random(1), SpeedMeter(), []
+    division = two_machines(StepShape(1, 32, 1))
+    for step in range(70):
+        history.append(32 * division.parts[0])
+        for machine, factor in enumerate((1, slowness(step))):
+            part = 1 if step < 2 else division.parts[machine]
+            seconds = factor * (fixed + (1 - fixed) * part) * generator.uniform(1, 1 + noise)
+            meter.machines[machine].add(Timing(part, seconds))
+        division = meter.better_division(division, (0, 1))
+    return history, meter
+
+
+def test_shares_reach_the_speeds_after_the_whole_steps_and_ignore_noise():
+    assert set(follow(lambda _: 3, noise=0.1)[0][2:]) == {24}
+    assert set(follow(lambda _: 1, noise=0.3)[0]) == {16}
+    assert set(follow(lambda step: 30 if step == 2 else 3)[0][2:]) == {24}
+    assert follow(lambda _: 2, fixed=0.55)[0][-1] >= 28
+
+
+@pytest.mark.parametrize("fixed", [0.03, 0.55, 0.98])
+@pytest.mark.parametrize("slow_steps", [[0], [2], range(10, 30)])
+def test_equal_machines_return_to_equal_shares_and_know_a_whole_step(fixed, slow_steps):
+    history, meter = follow(lambda step: 5 if step in slow_steps else 1, fixed)
+    assert history[-1] == 16
+    assert [one.seconds(1) for one in meter.machines.values()] == pytest.approx([1, 1])
+
+
+def test_a_slow_spell_during_the_whole_steps_decides_nothing_for_good():
+    assert follow(lambda step: 5 if step < 2 else 1, fixed=0.55)[0][-1] <= 18
 
 
 def test_a_share_is_the_smallest_at_one_pass():

@@ -23,6 +23,7 @@ from same_batch_jobs import (
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from gossip_hvd.job import session
+from gossip_hvd.torch.core.data import random_state
 from gossip_hvd.torch.lightning import GossipCallback
 
 POINTS = torch.randn(48, 4, generator=torch.Generator().manual_seed(1))
@@ -165,6 +166,30 @@ def case_batches_that_the_module_accumulates_have_noise_of_their_own():
     assert len(set(job[0].said("decision"))) == 18
 
 
+def case_hooks_and_gathers_that_miss_rows_are_named():
+    class Hooked(Module):
+        def on_train_batch_end(self, *_):
+            self.all_gather(torch.ones(1))
+
+    for passes, counts in ((2, [1, 0, 0]), (1, [0, 1, 1])):
+        how = {"kind": Hooked, "size": 8, "accumulate_grad_batches": passes, "max_epochs": 1}
+        job = run_job(partial(fit, options=EXACT, **how))
+        require(job, [0, 0])
+        words = "Hooked.on_train_batch_end", "all_gather returns only", "mean over independent"
+        assert [*map(job[1].text.count, words)] == counts, job[1].text
+
+
+def case_the_ranks_of_an_unseeded_program_under_run_draw_different_noise():
+    def program(machine):
+        random_state.is_under_run = lambda: True
+        fit(machine, EXACT, max_steps=3, each_pass=lambda *_: say("noise", torch.rand(()).item()))
+
+    job = run_job(program, ranks=2)
+    require(job, [0] * 4)
+    noise = [value for end in job for value in end.said("noise")]
+    assert len(set(noise)) == len(noise) > 0
+
+
 def case_a_stream_keeps_its_order():
     for size, passes in ((2, 4), (8, 1)):
         program = partial(fit, loader=streamed, size=size, accumulate_grad_batches=passes)
@@ -196,7 +221,7 @@ def require_whole_epochs(ends, except_steps=()):
     found = rows_by_step(ends)
     for first in range(0, max(found) - 4, 6):
         if not {*range(first, first + 6)} & {*except_steps}:
-            rows = sorted(row for step in range(first, first + 6) for row in found[step])
+            rows = sorted(row for step in range(first, first + 6) for row in set(found[step]))
             assert rows == list(range(46)), (first, found)
 
 

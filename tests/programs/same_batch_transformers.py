@@ -20,13 +20,15 @@ from same_batch_jobs import (
     rows_by_step,
     say_weights,
     shares_of,
+    wrong_steps,
 )
 from torch.nn.functional import cross_entropy
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from gossip_hvd.job import session
-from gossip_hvd.torch.core.data import deferred, same_batch
+from gossip_hvd.torch.core.data import deferred
+from gossip_hvd.torch.trainers.hugging_face import losses
 from gossip_hvd.torch.transformers import attach
 
 
@@ -84,6 +86,12 @@ class MeanOfPass(torch.nn.Module):
 class MeanOfStep(MeanOfPass):
     def forward(self, input_ids, labels, **kwargs):
         return {"loss": self.loss(input_ids, labels, "sum") / kwargs["num_items_in_batch"]}
+
+
+class MeanOfRows(MeanOfPass):
+    def forward(self, input_ids, labels):
+        sums = self.loss(input_ids, labels, "none").view(len(labels), -1).sum(1)
+        return {"loss": (sums / (labels[:, 1:] >= 0).sum(1)).mean()}
 
 
 class IgnoresCount(MeanOfPass):
@@ -153,6 +161,7 @@ def case_machines_divide_the_passes_of_unequal_tokens():
     plain, job = plain_and_job(partial(train, logging_first_step=True))
     require_same_training(plain, job)
     torch.testing.assert_close(job[1].said("losses"), plain[0].said("losses"), atol=2e-4, rtol=0)
+    assert "mean over" not in job[0].text
     assert job[0].said("tokens") == plain[0].said("tokens")
     assert (
         "A step has 8 rows, as on one machine, and the machines divide its 4 passes" in job[0].text
@@ -162,11 +171,27 @@ def case_machines_divide_the_passes_of_unequal_tokens():
 
 
 def case_machines_divide_the_rows_without_accumulation():
-    for model in (MeanOfStep, MeanOfPass, IgnoresCount):
+    for model in (MeanOfStep, MeanOfRows, IgnoresCount):
         how = {"per_device_train_batch_size": 9, "gradient_accumulation_steps": 1}
         plain, job = plain_and_job(partial(train, model=model, **how))
         require_same_training(plain, job, repeated=(5, 11))
-    assert "batch norm" in job[0].text
+        assert [end.text.count("mean over independent rows") for end in job] == [1, 1]
+
+
+def case_only_known_losses_are_divided_without_a_warning():
+    class OwnLoss(transformers.Trainer):
+        def compute_loss(self, model, inputs):
+            return model(**inputs).logits.sum()
+
+    def judged(model, kind=transformers.Trainer):
+        trainer = object.__new__(kind)
+        trainer.model = object.__new__(getattr(transformers, model))
+        vars(trainer.model).update(config=None)
+        return losses.allows_dividing_rows(trainer), losses.counts_labels(trainer)
+
+    assert judged("BertForMaskedLM") == judged("BertForTokenClassification") == (True, True)
+    assert judged("BertForMaskedLM", Trainer) == (False, True)
+    assert judged("BertForMaskedLM", OwnLoss) == judged("Wav2Vec2ForCTC") == (False, False)
 
 
 def case_three_machines_divide_the_rows_of_two_passes():
@@ -193,7 +218,7 @@ def case_machines_may_differ_in_their_numbers_of_ranks():
 
 def case_shares_follow_the_steps_also_with_workers_that_prefetch():
     def program(machine):
-        clock = VirtualClock(same_batch)
+        clock = VirtualClock()
 
         def compute(machine, step, rows):
             clock.now += 3 if machine == (step >= 10) else 1
@@ -210,7 +235,7 @@ def case_shares_follow_the_steps_also_with_workers_that_prefetch():
     job = run_job(program)
     require(job, [0, 0])
     require_same_training(plain, job)
-    assert [shares_of(job[0])[step] for step in (0, 1, 5, 25)] == [4, 2, 2, 6], shares_of(job[0])
+    assert [shares_of(job[0])[step] for step in (0, 1, 2, 25)] == [4, 8, 2, 6], shares_of(job[0])
 
 
 def case_a_declared_speed_holds_and_noise_differs():
@@ -220,9 +245,9 @@ def case_a_declared_speed_holds_and_noise_differs():
 
     job = run_job(program)
     require(job, [0, 0])
-    assert [set(shares_of(end).values()) for end in job] == [{6}, {2}]
+    assert [set(shares_of(end).values()) for end in job] == [{6, 8}, {2, 8}]
     noise = [value for end in job for value in end.said("noise")]
-    assert len(set(noise)) == len(noise) == 20
+    assert len(set(noise)) == len(noise) == 24
 
 
 def case_the_survivor_takes_over_the_rows_and_gives_them_back():
@@ -241,7 +266,7 @@ def case_the_survivor_takes_over_the_rows_and_gives_them_back():
         require(job, [0, -9, 0])
         wanted, found = rows_by_step(plain), rows_by_step(job)
         back = min(shares_of(job[2]))
-        assert {step for step in wanted if found[step] != wanted[step]} <= {7, 8}, found
+        assert wrong_steps(plain, job) <= {7, 8}, found
         assert all(shares_of(job[0])[step] == len(wanted[step]) for step in range(9, back))
         assert job[0].said("weights") == job[2].said("weights")
 
@@ -262,6 +287,8 @@ def case_what_is_not_one_machines_step_is_refused():
         ranks=[2, 1],
     )
     refused(partial(train, auto_find_batch_size=True), ["auto_find_batch_size would change"])
+    generating = type("Distillation", (Trainer,), {"_buffered_inputs": None})
+    refused(partial(train, kind=generating), ["completions that it generates"])
     refused(train, ["excludes data"], options={"same_batch": True, "data": "own"})
 
 

@@ -44,10 +44,11 @@ def follow(folder, libraries, launchers, hidden, *flags):
     return found
 
 
-def assert_one_training(results, steps):
+def assert_one_training(results, steps, repeated=0):
     assert len({one["weights"] for one in results}) == 1
-    for epoch in zip(*(one["epochs"] for one in results), strict=True):
-        assert sorted(row for batches in epoch for batch in batches for row in batch) == ROWS
+    for number, epoch in enumerate(zip(*(one["epochs"] for one in results), strict=True)):
+        rows = [row for batches in epoch for batch in batches for row in batch]
+        assert (sorted(set(rows)), len(rows)) == (ROWS, len(ROWS) + (0 if number else repeated))
         assert {len(batches) for batches in epoch} == {steps}
 
 
@@ -68,7 +69,10 @@ def test_on_machines_with_two_processes_and_one_and_dividing_twice_is_refused(tm
 def test_with_the_same_batch_the_steps_are_those_of_one_machine(tmp_path):
     found = follow(tmp_path, LIBRARIES, [[sys.executable]] * 2, FOR_TORCH, "--same-batch")
     for library in LIBRARIES:
-        assert_one_training(found[library], steps=12)
+        assert_one_training(found[library], steps=12, repeated=8)  # in two whole steps
+    for output in tmp_path.glob("*/output-*"):
+        for warning in ("mean over independent rows", "moving average"):
+            assert output.read_text().count(warning) == len(LIBRARIES)
     assert not any("has no effect" in one.read_text() for one in tmp_path.glob("*/output-*"))
 
 

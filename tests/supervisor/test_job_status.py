@@ -43,6 +43,14 @@ def test_two_machines_are_never_more_than_twice_as_fast_as_one():
     assert status_line(status, 30).startswith("up to 2.00 times as fast as one machine; step 30")
 
 
+def test_a_whole_step_that_was_timed_takes_the_place_of_the_upper_bound():
+    reports = [machine(host, rank(n, 16, 0.56, step=0.6)) for n, host in enumerate("ab")]
+    for seconds, line in ((None, "the speed is not measured"), (0.72, "1.20 times as fast")):
+        for one in reports:
+            one["times"]["whole_seconds"] = seconds
+        assert status_line(job_status(reports), 30).startswith(line)
+
+
 def test_without_batch_sizes_all_ranks_count_alike():
     status = job_status([machine("a", rank(0, None, 2.0)), machine("b", rank(1, 8, 2.0))])
     assert (status["speedup"], status["samples_per_second"]) == (2.0, None)
@@ -83,8 +91,7 @@ def test_the_time_alone_has_the_evaluations_but_not_the_waits(monkeypatch):
     counted.count_step(2, 2.0)
     job = {"machines": 2, "most_machines": 2, "same_batch": True, "same_model": True}
     assert end_line(counted.as_json() | job) == (
-        "11 steps in 2 min 12 s (one machine: at most about 2 min 24 s). "
-        "Both machines hold the same model."
+        "11 steps in 2 min 12 s (one machine: about 2 min 24 s). Both machines hold the same model."
     )
 
 

@@ -1,6 +1,7 @@
 """Measures each machine's speed, and warns if the job is slower than its fastest machine alone.
 
-The cause is a slow machine, for which the others wait, or else the link, for which all wait.
+The cause is a slow machine, for which the others wait, or the link, for which all wait, or a step
+that hardly becomes shorter when it is divided.
 
 Every rank times a few steps at the end of each window, without its waits for other ranks, and
 sends the result to rank 0. Nobody waits for that message. Only the timed steps wait for the GPU.
@@ -39,6 +40,9 @@ then fixed costs or the link limit the job."""
 
 SHORTEST_WAIT = 0.1
 """The link is no cause if the slowest machine waits for fewer seconds in a step."""
+
+LEAST_SPEEDUP = 1.05
+"""Below this multiple of one machine's speed, dividing its steps gains nothing."""
 
 SEVERAL_EXCHANGES = 4
 """In a window with so many exchanges, the longest wait is not held against the link: a slow link
@@ -139,7 +143,8 @@ class SlowMachines:
         self._link_is_suspect = False
         self._nodes = current.sample_weight.nodes
         self._byte_counts: set[int] = set()  # in this window; each exchange makes a new one
-        self._first_samples: int | None = None  # of this rank, when the window began
+        self._shares: Sequence[int] = ()
+        self._gained_nothing = False
         self._session, self._send, self._warn = current, send, warn
         self._timer, self._reductions = StepTimer(), 0
         self._heard: dict[int, dict[str, Any]] = {}  # by data rank, since the last verdict
@@ -156,17 +161,22 @@ class SlowMachines:
                 f"GOSSIP_HVD_SPEED is set on {socket.gethostname()}, but it has no effect, since "
                 f"this library does not make the program's batches. {self._how_to_divide()}.",
             )
-        if weight.nodes != self._nodes:
+        is_whole = weight.step is not None and weight.step.is_whole
+        if is_whole or (weight.nodes, weight.shares) != (self._nodes, self._shares):
             self._start_anew(reductions)
         self._byte_counts.add(self._bytes_sent())
-        if not before:
-            self._first_samples = self._samples_of(self._session.data_shard[0])
         self._reductions, measured = reductions, self._timer.step()
         (weight.timers.add if self._timer.is_timing else weight.timers.discard)(self._timer)
         if measured:
-            self._session.step_times = measured
             rank = self._session.data_shard[0]
-            about = {"rank": rank, "host": socket.gethostname(), "measured": measured}
+            samples = self._shares[rank] if rank < len(self._shares) else None
+            about: dict[str, Any] = {"samples": samples}
+            if (step := weight.step) is not None:
+                about["whole_seconds"] = (
+                    step.fraction and measured["compute_seconds"] / step.fraction
+                )
+            self._session.step_times = measured | about
+            about |= {"rank": rank, "host": socket.gethostname(), "measured": measured}
             now = Totals(reductions, self._bytes_sent(), seconds_of_arithmetic())
             steps = max(1, now.reductions - self._window_began.reductions)
             about["bytes"] = (now.nbytes - self._window_began.nbytes) / steps
@@ -174,24 +184,20 @@ class SlowMachines:
             has_several = len(self._byte_counts) >= SEVERAL_EXCHANGES
             about["waiting"] = self._timer.usual_waiting if has_several else measured["waiting"]
             self._byte_counts.clear()
-            about["first samples"] = self._first_samples
             self._window_began = now
-            self._first_samples = self._samples_of(rank)
-            self._send(about | {"samples": self._samples_of(rank)})
+            self._send(about)
 
     def _start_anew(self, reductions: int) -> None:
-        """Drop the window in which a machine was lost or has joined, since all have waited then."""
+        """Drop a window in which the machines or their shares have changed."""
         weight = self._session.sample_weight
         weight.timers.discard(self._timer)
         self._nodes = weight.nodes
+        self._shares = weight.shares
+        self._suspect = ()
         self._timer = StepTimer()
         self._window_began = Totals(reductions, self._bytes_sent(), seconds_of_arithmetic())
         self._byte_counts.clear()
         self._link_is_suspect = False
-
-    def _samples_of(self, rank: int) -> int | None:
-        shares = self._session.sample_weight.shares
-        return shares[rank] if rank < len(shares) else None
 
     def hear(self, message: dict[str, Any]) -> None:
         """On rank 0: keep a rank's measurement, and judge once all ranks have sent a new one."""
@@ -203,10 +209,7 @@ class SlowMachines:
         current.speeds = [self._speed_of(node) for node in nodes]
         nbytes = max(sum(self._heard[rank]["bytes"] for rank in node) for node in nodes)
         arithmetic = max(message["arithmetic"] for message in self._heard.values())
-        # Shares that have changed since the windows began may have been the remedy.
-        is_current = all(
-            one["first samples"] == self._samples_of(rank) for rank, one in self._heard.items()
-        )
+        whole = [[self._heard[rank].get("whole_seconds") for rank in node] for node in nodes]
         waiting = [min(self._heard[rank]["waiting"] for rank in node) for node in nodes]
         self._heard.clear()
         is_known = all(one.samples is not None for one in current.speeds)
@@ -215,31 +218,50 @@ class SlowMachines:
         imbalance = Imbalance(shares, speeds)
         slowest, before = current.speeds[imbalance.slowest], self._suspect
         is_cause = slowest.compute_seconds >= SHORTEST_STEP and slowest.waiting <= MOST_WAITING
-        is_slower = is_cause and is_current and imbalance.is_slower_than_alone
+        is_slower = is_cause and imbalance.is_slower_than_alone
         self._suspect = nodes[imbalance.slowest] if is_slower else ()
         if is_slower and self._suspect == before:  # in two windows in a row
             names = [f"machine {i} ({one.host})" for i, one in enumerate(current.speeds)]
             if remedy := self._remedy(imbalance, names):
                 self._warn("slow machine", f"{imbalance.verdict(names)} {remedy}")
-        if len(nodes) > 1:
-            self._judge_link(imbalance, waiting[imbalance.slowest], nbytes, arithmetic)
+        if len(nodes) == 1:
+            return
+        alone = min(map(max, whole)) if all(map(all, whole)) else None
+        gain = alone / slowest.compute_seconds if alone else imbalance.achieved
+        self._judge_link(slowest, gain, waiting[imbalance.slowest], nbytes, arithmetic)
+        if alone and not (is_slower or self._link_is_suspect):
+            self._judge_division(alone, slowest.compute_seconds, waiting[imbalance.slowest])
+
+    def _judge_division(self, alone: float, divided: float, waiting: float) -> None:
+        """Warn if a divided step, with its share of waiting, is hardly shorter than a whole one."""
+        step = divided / max(1e-6, 1 - waiting)
+        was_suspect = self._gained_nothing
+        self._gained_nothing = alone < LEAST_SPEEDUP * step
+        if was_suspect and self._gained_nothing:
+            self._warn(
+                "no gain",
+                "the job gains nothing over one machine, and may be slower: a whole step takes "
+                f"{figure(alone, 2)} s there, and a divided one {figure(step, 2)} s. Most of its "
+                "time does not shrink with the rows. More machines pay if a step accumulates "
+                "several batches for each of them. Otherwise train on one machine.",
+            )
 
     def _judge_link(
-        self, imbalance: Imbalance, waiting: float, nbytes: float, arithmetic: float
+        self, slowest: MachineSpeed, gain: float, waiting: float, nbytes: float, arithmetic: float
     ) -> None:
         """Warn if the job is slower than one machine because even its slowest one waits.
 
         Args:
-            imbalance: of the machines' computation.
+            slowest: the machine that computes longest.
+            gain: the job's speed-up if that one never waited.
             waiting: the share of its time in which the slowest machine waits, but for an outage.
             nbytes: the most that a machine sends in a step.
             arithmetic: the most seconds of a step's waits in which a rank encodes and mixes.
         """
-        slowest = self._session.speeds[imbalance.slowest]
         longer = 1 / max(1e-6, 1 - waiting)
-        step, achieved = longer * slowest.compute_seconds, imbalance.achieved / longer
+        step, achieved = longer * slowest.compute_seconds, gain / longer
         waits = waiting * step - arithmetic >= max(SHORTEST_WAIT, arithmetic)
-        is_cause = waits and (waiting > MOST_WAITING or not imbalance.is_slower_than_alone)
+        is_cause = waits and (waiting > MOST_WAITING or gain >= SLOWER)
         was_suspect = self._link_is_suspect
         self._link_is_suspect = is_cause and achieved < SLOWER
         if not (was_suspect and self._link_is_suspect):

@@ -8,7 +8,8 @@ from functools import cached_property
 from typing import Any
 
 from gossip_hvd.job.machine_speeds import Imbalance
-from gossip_hvd.job.shares import Batching, balanced, divide, duration
+from gossip_hvd.job.shares import Batching, balanced, duration
+from gossip_hvd.job.step_division import StepDivision, StepShape
 from gossip_hvd.quantities import figure
 
 NAMED = 8
@@ -54,9 +55,9 @@ class UnequalMachines:
             return top / sum(self.speeds)
         if self.batch_size < len(self.speeds):
             return None
-        caps = [self.batch_size] * len(self.speeds)
-        samples = divide(self.batch_size, self.speeds, caps, least=1)
-        return duration(samples, self.speeds) * top / self.batch_size
+        shapes = dict.fromkeys(range(len(self.speeds)), StepShape(1, 1, self.batch_size))
+        parts = StepDivision(shapes, dict(enumerate(self.speeds))).parts
+        return duration([*parts.values()], self.speeds) * top
 
     def with_batch_times(self, factor: int) -> UnequalMachines:
         """Return the same machines with a larger batch; a very large one is divided at will."""

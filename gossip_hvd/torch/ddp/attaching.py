@@ -9,14 +9,15 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd.adapter.options import choose, for_same_batch, specified
 from gossip_hvd.adapter.registry import collect_dropped_models, everywhere, running
-from gossip_hvd.adapter.speeds import wants_same_batch
+from gossip_hvd.adapter.speeds import is_under_run, wants_same_batch
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job import session
+from gossip_hvd.job import screen, session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.horovod import counterparts
 from gossip_hvd.methods import Method
@@ -98,6 +99,9 @@ def attach(
     wrappers: list[Any] = [m for one in given.values() for m in one.modules() if _is_ddp(m)]
     models = {name: _unwrapped(one) for name, one in given.items()}
     whole = models[""] if "" in models else torch.nn.ModuleDict(models)
+    current.sample_weight.step = None
+    current.sample_weight.has_computed_whole = False
+    current.sample_weight.has_batch_norm = any(map(_is_trained_batch_norm, whole.modules()))
     dtensors.reshard(dtensors.fsdp_modules())
     offered: list[tuple[str, torch.Tensor]] = [*whole.named_parameters()]
     known = {p for _, p in offered}
@@ -163,6 +167,7 @@ class Attached(TorchGossip):
     """What ``attach`` returns: ``optimizer.gossip``, which also knows the model."""
 
     _has_warned = False
+    _has_merged = False
     _first_weights: weakref.ref[FirstWeights] | None = None
     _more_parts: Callable[[dict[str, Any]], dict[str, Any]] = dict
     """Adds to the script's objects those that a library knows to belong to the loop."""
@@ -228,6 +233,16 @@ class Attached(TorchGossip):
         if not {*self._module.parameters()}.issuperset(self._training.parameters.names):
             super().average_parameters(**options)
         averaging.average_parameters(self._module, buffers=buffers, **options)
+        current = session.current()
+        is_own_loop = is_under_run() and not current.sample_weight.offers_same_batch
+        differed = len(current.cluster.nodes) > 1 and not self.method.needs.replicated
+        if is_own_loop and differed and not self._has_merged:
+            screen.warn_on_each_machine(
+                "Warning: average_parameters merges only the model. If the loop keeps a moving "
+                "average of the weights, that differs a little between the machines: take the "
+                "files of one machine."
+            )
+        self._has_merged = True
 
     def save_checkpoint(self, directory: str | Path, **options: Any) -> Path:
         """``hvd.save_checkpoint`` with this model and optimizer; all ranks must call."""
@@ -256,6 +271,10 @@ class NoneCompressor:
 
     compress = staticmethod(lambda tensor: (tensor, None))
     decompress = staticmethod(lambda tensor, _: tensor)
+
+
+def _is_trained_batch_norm(module: Module) -> bool:
+    return isinstance(module, _BatchNorm) and all(p.requires_grad for p in module.parameters())
 
 
 def _is_ddp(module: Module) -> bool:

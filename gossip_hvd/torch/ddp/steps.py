@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from gossip_hvd.adapter.loop import TrainingLoop
+from gossip_hvd.job import session
 from gossip_hvd.torch.core.model.resuming import TorchLoopState
 
 
@@ -32,6 +33,8 @@ class Steps:
     def __iter__(self) -> Iterator[int]:
         while self._next < self.stop:
             self._loop.before_step(self._next)
+            for call in session.current().sample_weight.before_step:
+                call()
             yield self._next
             self._next += 1
         self._loop.end()

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.adapter import speeds
+from gossip_hvd.adapter import step_planner
 from gossip_hvd.failures import waits
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
@@ -128,7 +128,7 @@ def test_all_ranks_follow_measured_speeds_at_the_same_batch(me: Rank) -> None:
             waits._Waited.seconds += 1000.0 * me.rank
 
     clock = SimpleNamespace(monotonic=lambda: worked[0] + waits.seconds_waited())
-    with mock.patch.object(speeds, "time", clock):
+    with mock.patch.object(step_planner, "time", clock):
         for slow in (0, 0, 1, 1, 1):
             train(model, optimizer, batches(slow))
     assert all(theirs == shares for theirs in me.gather(shares))

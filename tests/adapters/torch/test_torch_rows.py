@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import namedtuple
+from dataclasses import make_dataclass
 
 import torch
 
@@ -28,7 +29,7 @@ def test_tokens_are_those_that_the_loss_counts():
     masked = torch.tensor([[4, -100, -100], [-100, 3, -100]])
     assert tokens_in({"input_ids": inputs, "labels": causal}) == 3
     assert tokens_in({"input_ids": inputs, "labels": masked}) == 2
-    assert tokens_in({"input_ids": inputs, "labels": torch.tensor([0, 1])}) is None
+    assert tokens_in({"input_ids": inputs, "labels": torch.tensor([0, -100])}) == 1
 
 
 def first_difference(batch_of):
@@ -53,6 +54,21 @@ def test_streams_with_other_rows_are_found_also_if_they_part_later():
     assert first_difference(lambda machine, step: text(step)) is None
     assert first_difference(lambda machine, step: text(step + 100 * machine)) <= 5
     assert 20 < first_difference(lambda m, step: text(step + 100 * m * (step >= 20))) <= 28
+
+
+def test_dataclasses_and_strings_are_compared_and_other_objects_are_named():
+    batch = make_dataclass("Batch", text(0), frozen=True)
+    assert select_rows(batch(**text(0)), (1, 3)).labels.tolist() == [1, 1]
+    for form in (lambda seed: batch(**text(seed)), lambda seed: [{"text": f"{seed}"}] * 2):
+        assert first_difference(lambda m, step, form=form: form(step)) is None
+        assert first_difference(lambda m, step, form=form: form(step + 100 * m)) <= 5
+    for form, count in ((text, 0), (lambda _: object(), 1)):
+        check, warnings = RowCheck(), ""
+        for step in range(20):
+            hashes = dict.fromkeys((0, 1), hash_rows([form(step)], lambda *_: 0))
+            check.differences(hashes, {0: "a", 1: "b"}, compares=True)
+            warnings += check.take_warning()
+        assert warnings.count("cannot compare their batches") == count
 
 
 def test_random_augmentation_is_no_difference():

@@ -15,8 +15,9 @@ from ranks import Job, on_ranks
 from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.adapter.speeds import declare_shares
+from gossip_hvd.adapter.speeds import declare_samples
 from gossip_hvd.job import session
+from gossip_hvd.job.sample_weight import DividedStep
 from gossip_hvd.torch import ddp
 
 
@@ -96,7 +97,7 @@ def test_a_machine_is_not_named_while_its_share_shrinks(me: Rank) -> None:
     with warned(me), paced([5, 15][me.rank], 15) as pass_step:
         optimizer = hvd.DistributedOptimizer(sgd(model), method="crossover")
         for share in (16, 15, 14, 13, 12, 11):
-            declare_shares([16, share])
+            declare_samples([16, share])
             pass_step()
             model(torch.ones(4, 5, dtype=torch.float64)).sum().backward()
             optimizer.step()
@@ -104,6 +105,17 @@ def test_a_machine_is_not_named_while_its_share_shrinks(me: Rank) -> None:
             me.settle()
     session.current().sample_weight.declared = None
     hvd.average_parameters(model)
+
+
+@on_ranks([Job(2)])
+def test_a_divided_step_that_is_hardly_shorter_is_named_with_what_would_pay(me: Rank) -> None:
+    weight = session.current().sample_weight
+    with warned(me), mock.patch.object(weight, "step", DividedStep((16, 16), False, 0.8)):
+        train_for_a_minute(me, [4, 4], 4)
+    assert session.current().step_times["whole_seconds"] == 5
+    words = "gains nothing", "accumulates several batches"
+    with warned(me, *words), mock.patch.object(weight, "step", DividedStep((16, 16), False, 0.99)):
+        train_for_a_minute(me, [4, 4], 4)
 
 
 @on_ranks([Job(2)])

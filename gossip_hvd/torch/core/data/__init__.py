@@ -1,15 +1,18 @@
 """Divides each step's samples among ranks that differ in batch size or speed.
 
+Wherever a step has a fixed size, ``job/step_division.py`` says who computes what,
+``job/speed_meter.py`` measures the machines, and ``adapter/step_planner.py`` connects the two.
+
 Samplers divide an epoch of indices, all by the functions of ``epochs.py``:
 
 - ``batch_sampler.py`` keeps each machine's batch, and ``balanced.py`` and ``same_batch_sampler.py``
   a global one, whose shares follow measured speeds.
-- ``job/shares.py`` has the arithmetic, and ``adapter/speeds.py`` lets the ranks agree on it.
+- ``job/shares.py`` cuts an epoch, and ``adapter/speeds.py`` lets the ranks agree on that.
 
 Under a trainer, ``same_batch`` divides the batches that any loader makes for one machine:
 
 - ``same_batch.py`` has the protocol, ``step_reader.py`` loads, and ``step_weights.py`` weighs.
-- ``job/step_division.py`` has the arithmetic, and ``row_check.py`` compares the machines' rows.
+- ``row_check.py`` compares the machines' rows.
 - ``deferred.py`` loads only a machine's own rows, and ``batches.py`` selects them from a stream.
 - ``random_state.py`` gives all machines one order of data, and each its own noise.
 """

@@ -8,26 +8,29 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sized
+from dataclasses import replace
 from typing import Any, cast
 
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
-from gossip_hvd.adapter.speeds import (
-    AUTO,
-    POSITIVE,
-    SpeedFollower,
-    gather_settings,
-    is_count,
-    is_speed,
-    working_seconds,
-)
+from gossip_hvd.adapter.speeds import AUTO, POSITIVE, gather_settings, is_count, is_speed
+from gossip_hvd.adapter.step_planner import PrefetchPlanner, working_seconds
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.sample_weight import LOADER, Position
-from gossip_hvd.job.shares import Division
+from gossip_hvd.job.shares import Batching, Division
+from gossip_hvd.job.step_division import StepDivision, StepShape
 from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.data.epochs import epoch_order, micro_batches
+
+WINDOW = 8
+"""The fewest batches between two exchanges of speeds."""
+
+SAME_PLACES = (
+    f"All ranks must take the same batches of a {LOADER}, and call set_epoch and load_state_dict "
+    "alike. Under gossip.steps, pass loader=loader, so that a returning machine learns the place."
+)
 
 
 class BalancedBatchSampler:
@@ -39,7 +42,7 @@ class BalancedBatchSampler:
         first: the number of this loop's first batch; None unless the loader is starting a loop.
     """
 
-    follower: SpeedFollower
+    planner: PrefetchPlanner
 
     def __init__(self, length: int, batch_size: int, shuffle: bool, drop_last: bool, seed: int):
         self.length = length
@@ -54,11 +57,11 @@ class BalancedBatchSampler:
 
     def __len__(self) -> int:
         """The number of batches in a whole epoch."""
-        return self.division(self.follower.batches, 0).steps
+        return self.division(self.planner.steps, 0).steps
 
     def division(self, number: int, start: int) -> Division:
         """How the epoch from ``start`` on is divided, by the shares of the batch of this number."""
-        ranks = self.follower.ranks(number)
+        ranks = tuple(map(Batching, self.planner.division(number).shares.values()))
         return Division(self.length - start, ranks, self.drop_last, borrows=False)
 
     def __iter__(self) -> Iterator[list[int]]:
@@ -74,7 +77,7 @@ class BalancedBatchSampler:
     def _batches(self, epoch: int, start: int, first: int) -> Iterator[list[int]]:
         order = epoch_order(self.length, self.shuffle, self.seed, epoch)[start:]
         steps = range(self.division(first, start).steps)
-        cap = self.follower.caps[self.rank]
+        cap = self.planner.newest.caps[self.rank]
         yield from micro_batches(
             order, steps, lambda step: self.division(first + step, start), self.rank, cap
         )
@@ -143,14 +146,14 @@ class BalancedDataLoader(DataLoader[Any]):
         super().__init__(dataset, batch_sampler=cast(Any, sampler), **options)
         ahead = self.num_workers * (self.prefetch_factor or 0)
         settings = dict(zip(names, common, strict=True))
-        sampler.follower = _agree_on_follower(settings, speed, max_batch_size, ahead)
+        sampler.planner = _agree_on_planner(settings, speed, max_batch_size, ahead)
         self.shares = _shares(sampler.division(0, 0), 0) if len(dataset) else ()
         self.weight = 1.0
-        self._holds_batch = False  # whether the program has one that the follower has not counted
+        self._holds_batch = False  # whether the program has one that the planner has not counted
         self._done = 0  # samples handed out
         self._begun = False  # whether a batch is complete
         self._loop = object()  # identifies the newest one
-        current.sample_weight.follows_speeds |= sampler.follower.measures
+        current.sample_weight.follows_speeds |= sampler.planner.follows_speeds
         current.sample_weight.divides_data = True
         if current.data_shard[1] > 1:
             current.sample_weight.use(LOADER)
@@ -169,8 +172,12 @@ class BalancedDataLoader(DataLoader[Any]):
         """The position after the program's current batch; equal on all ranks."""
         sampler = self._sampler
         position = {"epoch": sampler.epoch, "samples": self._done}
-        schedule = sampler.follower.schedule(sampler.follower.batches + self._holds_batch)
-        changes = [[delay, speeds] for delay, speeds in schedule]
+        step = sampler.planner.steps + self._holds_batch
+        later = [first for first in sampler.planner.plans if first > step]
+        changes = [
+            [first - step, [*sampler.planner.division(first).speeds.values()]]
+            for first in (step, *later)
+        ]
         return {**position, "speeds": changes[-1][1], "changes": changes, **self._order}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -190,8 +197,12 @@ class BalancedDataLoader(DataLoader[Any]):
         if order != self._order:
             raise CheckpointError(f"{LOADER}: the state is for {order}, not for {self._order}.")
         self._move_to(epoch, done)
-        if self._sampler.follower.measures and len(speeds) == self._session.data_shard[1]:
-            self._sampler.follower.begin_with(changes)
+        planner = self._sampler.planner
+        if planner.follows_speeds and len(speeds) == self._session.data_shard[1]:
+            for delay, one in changes:
+                division = replace(planner.newest, speeds=dict(enumerate(one)))
+                planner.plan(division, planner.steps + delay)
+            planner.begin_windows(planner.steps)
 
     @property
     def _order(self) -> dict[str, int]:
@@ -217,9 +228,9 @@ class BalancedDataLoader(DataLoader[Any]):
         loop = object()
         self._loop = loop
         self._generator.manual_seed(hash((sampler.seed, sampler.epoch, sampler.rank)))
-        follower = sampler.follower
+        planner = sampler.planner
         start = sampler.start
-        sampler.first = follower.batches
+        sampler.first = planner.steps
         try:
             batches = super().__iter__()
         finally:
@@ -227,8 +238,8 @@ class BalancedDataLoader(DataLoader[Any]):
         since = math.inf  # The first batch is not measured: it waits for the workers to start.
         try:
             for step, batch in enumerate(batches):
-                follower.notice_joins()
-                division = sampler.division(follower.batches, start)
+                self._notice_joins()
+                division = sampler.division(planner.steps, start)
                 position = Position(division, sampler.rank, step)
                 self.shares = _shares(division, step)
                 self.weight = position.weight(weight.nodes)
@@ -243,14 +254,23 @@ class BalancedDataLoader(DataLoader[Any]):
                     )
                 now = working_seconds()
                 self._begun = True
-                usual = now > since and sum(self.shares) == sampler.batch_size
-                speed = max(1, self.shares[sampler.rank]) / (now - since) if usual else None
-                follower.complete(speed, (sampler.epoch, self._done))
+                usual = planner.follows_speeds and now > since
+                usual &= sum(self.shares) == sampler.batch_size
+                planner.end_step(planner.division(planner.steps), now - since if usual else None)
+                if planner.follows_speeds and not self._notice_joins():
+                    planner.report(f"epoch {sampler.epoch}, sample {self._done}")
                 since = now
                 self._holds_batch = False
         finally:
             self._end(loop)
         self._move_to(sampler.epoch + 1, 0)
+
+    def _notice_joins(self) -> bool:
+        """Begin a new window if a machine has joined, as that one does; return whether one has."""
+        planner = self._sampler.planner
+        if has_joined := planner.joins != self._session.joins:
+            planner.begin_windows(planner.steps)
+        return has_joined
 
     def endless(self) -> Iterator[Any]:
         """Yield this rank's batches epoch after epoch, for a loop that counts steps."""
@@ -270,7 +290,7 @@ def _shares(division: Division, step: int) -> tuple[int, ...]:
     return tuple(size for (size,) in division.sizes(step))
 
 
-def _agree_on_follower(common: dict[str, Any], speed: Any, cap: Any, ahead: int) -> SpeedFollower:
+def _agree_on_planner(common: dict[str, Any], speed: Any, cap: Any, ahead: int) -> PrefetchPlanner:
     """Gather what all ranks say of themselves; all must call, and all raise an error."""
     current = session.current()
     batch_size = common["batch_size"]
@@ -299,7 +319,14 @@ def _agree_on_follower(common: dict[str, Any], speed: Any, cap: Any, ahead: int)
             f"{LOADER}: this machine has a smaller max_batch_size or more workers than the running "
             "job has planned for. Start it with the settings of the machine that it replaces."
         )
-    furthest = max(one["ahead"] for one in every)
-    return SpeedFollower(
-        current, int(batch_size), caps, None if None in speeds else speeds, furthest
+    shapes = dict.fromkeys(range(len(every)), StepShape(1, int(batch_size), 1))
+    declared = {rank: one or 1.0 for rank, one in enumerate(speeds)}
+    planner = PrefetchPlanner(
+        StepDivision(shapes, declared, may_divide_passes=False, caps=caps),
+        current.data_shard[0],
+        follows_speeds=None in speeds and len(every) > 1,
+        window=WINDOW,
+        advice=SAME_PLACES,
     )
+    planner.ahead = max(one["ahead"] for one in every)
+    return planner

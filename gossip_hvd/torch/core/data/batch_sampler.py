@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
 from typing import Any
 
 from gossip_hvd.adapter.speeds import agree_on_division
@@ -89,24 +88,25 @@ class DividedBatchSampler:
         self._position: CountedPosition | None = None
         self._loop = object()  # stands for this sampler in the session, which must not keep it
         weakref.finalize(self, self._weight.end_loop, self._loop).atexit = False
-        self._weight.accumulation_differs |= len({r.accumulation for r in self.division.ranks}) > 1
-        if not self.division.is_even:
-            self._weight.use(SAMPLER, is_uneven=len(set(self.division.shares)) > 1)
 
     def _agree(
         self, length: int, limit: Batching, common: dict[str, Any], speed: Any, **options: Any
     ) -> Division:
         """Return the division with which all ranks begin; see ``agree_on_division``."""
         options |= {"common": common, "drop_last": self.drop_last, "speed": speed}
-        return agree_on_division("the batch sampler", length, limit, **options)
+        division = agree_on_division("the batch sampler", length, limit, **options)
+        self._weight.accumulation_differs |= len({r.accumulation for r in division.ranks}) > 1
+        if not division.is_even:
+            self._weight.use(SAMPLER, is_uneven=len(set(division.shares)) > 1)
+        return division
 
     def _new_position(self, index: int) -> CountedPosition:
         """Return the position of a loop that begins with the epoch's micro-batch of this number."""
         return CountedPosition(self.division, self._rank, index, self.loss_mean)
 
-    def _division_of(self, position: CountedPosition, order: Order, step: int) -> Division:
-        """Return the division of the epoch's step that a loop is about to yield."""
-        return self.division
+    def _rows_of(self, position: Any, order: Order, steps: range) -> Iterator[list[int]]:
+        """Yield this rank's micro-batches in these steps of an epoch."""
+        return micro_batches(order, steps, lambda _: self.division, self._rank, self.batch_size)
 
     def __len__(self) -> int:
         """Return the number of this rank's micro-batches in a whole epoch."""
@@ -155,9 +155,7 @@ class DividedBatchSampler:
                     f"{self.division.length} when the steps were planned. Keep its length, or "
                     "make a new loader for each epoch."
                 )
-            steps = range(done, self.steps)
-            division_of = partial(self._division_of, position, order)
-            for rows in micro_batches(order, steps, division_of, self._rank, self.batch_size):
+            for rows in self._rows_of(position, order, range(done, self.steps)):
                 position.fetched += 1
                 self._weight.move(self._loop, position)
                 yield rows

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import dataclasses
 import zlib
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any
@@ -41,9 +42,9 @@ def select_rows(batch: Any, rows: Sequence[int]) -> Any:
 
 
 def tokens_in(batch: Any) -> int | None:
-    """Return how many tokens count in the loss, if the batch has Hugging Face's form for text."""
+    """Return how many labels count in the loss, if the batch has Hugging Face's form."""
     labels = batch.get("labels") if isinstance(batch, Mapping) else None
-    if not isinstance(labels, torch.Tensor) or labels.ndim < 2 or labels.is_floating_point():
+    if not isinstance(labels, torch.Tensor) or labels.is_floating_point():
         return None
     counted = labels != IGNORED
     inputs = batch.get("input_ids")
@@ -66,6 +67,7 @@ def hash_fields(batch: Any) -> list[int]:
             parts.append(field[:, :2])
         elif _has_floats(field):
             parts.append(_spread_over(field, HASHED_INTEGERS).float().argmax())
+    parts = parts or [[*_fields_of(batch, with_settings=True)]]  # such as dictionaries of strings
     return [zlib.crc32(_sample_of(part)) for part in parts]
 
 
@@ -107,21 +109,33 @@ def _is_container(value: Any) -> bool:
     return isinstance(value, list | tuple) and not all(map(_is_setting, value))
 
 
-def _fields_of(batch: Any) -> Iterator[Any]:
+def _fields_of(batch: Any, *, with_settings: bool = False) -> Iterator[Any]:
+    batch = _attributes_of(batch) or batch
     if isinstance(batch, Mapping):
         for key in sorted(batch, key=str):
-            yield from _fields_of(batch[key])
+            yield from _fields_of(batch[key], with_settings=with_settings)
     elif _is_container(batch):
         for part in batch:
-            yield from _fields_of(part)
-    elif not _is_setting(batch):
+            yield from _fields_of(part, with_settings=with_settings)
+    elif with_settings or not _is_setting(batch):
         yield batch
+
+
+def _attributes_of(batch: Any) -> dict[str, Any]:
+    """Return the fields of a dataclass; none for other values."""
+    fields = dataclasses.fields(batch) if dataclasses.is_dataclass(batch) else ()
+    return {field.name: getattr(batch, field.name, None) for field in fields}
 
 
 def _map_fields(change: Callable[[Any], Any], batch: Any) -> Any:
     if isinstance(batch, Mapping):
         changed = copy.copy(batch) if isinstance(batch, MutableMapping) else {}
         changed.update({key: _map_fields(change, part) for key, part in batch.items()})
+        return changed
+    if attributes := _attributes_of(batch):
+        changed = copy.copy(batch)
+        for name, part in attributes.items():
+            object.__setattr__(changed, name, _map_fields(change, part))  # It may be frozen.
         return changed
     if _is_container(batch):
         parts = [_map_fields(change, part) for part in batch]

@@ -8,6 +8,7 @@ collate function and workers.
 from __future__ import annotations
 
 import copy
+import itertools
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -98,21 +99,24 @@ class RowLoader:
         )
         self._batches: Iterator[Any] | None = None
 
-    def load(self, rows: list[Any], expected: Iterator[list[Any]]) -> Any:
-        """Return the batch of these rows.
+    def load(self, step: list[list[Any]], expected: Iterator[list[Any]]) -> list[Any]:
+        """Return the batches of a step.
 
         Args:
-            rows: their indices.
-            expected: yields the rows of the following calls. It is used only if the rows of this
-                call are not the next ones of an earlier ``expected``.
+            step: the indices of each.
+            expected: yields the indices of later batches. It is used only if those of this call
+                are not the next ones of an earlier ``expected``.
         """
-        if self._batches is None or self._requests.take() != rows:
-            self._batches = None  # This ends the workers that have prefetched other rows.
-            self._requests.begin(rows, expected)
-            self._generator.manual_seed(int(torch.randint(2**62, (), device="cpu")))
-            self._batches = iter(self._loader)
-            self._requests.take()
-        return next(self._batches)
+        batches = []
+        for place, rows in enumerate(step, 1):
+            if self._batches is None or self._requests.take() != rows:
+                self._batches = None  # This ends the workers that have prefetched other rows.
+                self._requests.begin(rows, itertools.chain(step[place:], expected))
+                self._generator.manual_seed(int(torch.randint(2**62, (), device="cpu")))
+                self._batches = iter(self._loader)
+                self._requests.take()
+            batches.append(next(self._batches))
+        return batches
 
     def end_epoch(self) -> None:
         """End the workers, unless they are persistent."""

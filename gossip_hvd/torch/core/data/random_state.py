@@ -19,6 +19,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from gossip_hvd.adapter.speeds import is_under_run
+
 
 @dataclass(frozen=True)
 class RandomState:
@@ -84,19 +86,28 @@ class LoaderRandomness:
                 of_program.restore()
 
 
-def seed_all(*key: object) -> None:
-    """Seed the global generators, also those of GPUs, by a hash of these values."""
+def noise_key(local_rank: int) -> tuple[int, int]:
+    """Return a key that differs between a machine's ranks unless the program seeds them alike.
+
+    ``run`` seeds all ranks with 0, and without it those of an unseeded program would differ.
+    """
+    seed = torch.initial_seed()
+    return seed, local_rank if seed == 0 and is_under_run() else 0
+
+
+def seed_noise(*key: object) -> None:
+    """Seed the generators of NumPy and PyTorch, also those of GPUs, by a hash of these values."""
     seed = zlib.crc32(repr(key).encode())
-    random.seed(seed)
     np.random.seed(seed)
     torch.manual_seed(seed)
 
 
 @contextmanager
 def seeded(*key: object) -> Iterator[None]:
-    """Draw by ``seed_all`` within it; afterwards the generators on the CPU go on as before."""
+    """Seed all global generators within it; afterwards those on the CPU go on as before."""
     before = RandomState.current()
-    seed_all(*key)
+    seed_noise(*key)
+    random.seed(repr(key))
     try:
         yield
     finally:

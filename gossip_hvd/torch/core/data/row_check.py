@@ -67,6 +67,21 @@ class RowCheck:
         self._history: defaultdict[int, deque[tuple[list[int], list[int]]]] = defaultdict(
             lambda: deque(maxlen=REMEMBERED_STEPS)
         )
+        self._first_hashes: list[tuple[int, ...]] | None = []
+
+    def take_warning(self) -> str:
+        """Say once if the first steps have had nothing by which batches could be told apart."""
+        seen = self._first_hashes
+        if seen is None or len(seen) < REMEMBERED_STEPS:
+            return ""
+        self._first_hashes = None
+        if len(set(seen)) > 1:
+            return ""
+        return (
+            "the machines cannot compare their batches, since these have no tensor, string or "
+            "integer that changes from step to step, in a list, dictionary or dataclass. Nothing "
+            f"will notice if their data differ. {SEED_ADVICE}"
+        )
 
     def differences(
         self, hashes: Mapping[int, RowHashes], names: Mapping[int, str], *, compares: bool
@@ -79,6 +94,14 @@ class RowCheck:
             compares: whether to compare more than that all machines have a step.
         """
         (reference, first), *others = hashes.items()
+        if (
+            compares
+            and others
+            and first.batches
+            and not first.rows
+            and self._first_hashes is not None
+        ):
+            self._first_hashes.append(tuple(first.fields))
         found = {}
         for machine, own in others:
             there = names[reference]

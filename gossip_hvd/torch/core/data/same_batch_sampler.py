@@ -1,196 +1,358 @@
 """``same_batch`` for a program's own loop: a batch sampler that divides one machine's batches.
 
-The loop makes every pass itself, so the machines divide the rows of each pass. The sampler runs
-ahead of the loop when workers prefetch. So it keeps the division of each step that it has yielded,
-and counts backward passes to know which of them the program is working on.
+The sampler runs ahead of the loop when workers prefetch. So it keeps the plan of each pass that it
+has yielded, and counts backward passes to know which of them the program is working on. In the
+first pass, and when a machine has joined, the ranks meet to find the first step that none of them
+has prefetched. A machine that has joined computes stand-in rows with the weight 0 until then.
 """
 
 from __future__ import annotations
 
 import math
+import random
 import zlib
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 import torch
 
-from gossip_hvd.adapter.speeds import (
-    SpeedFollower,
-    gather_settings,
-    is_speed,
-    mistake_in,
-    wants_same_batch,
-    working_seconds,
-)
-from gossip_hvd.errors import ConfigError
+from gossip_hvd.adapter import step_planner
+from gossip_hvd.adapter.speeds import declared_speed, gather_settings, mistake_in, wants_same_batch
+from gossip_hvd.adapter.step_planner import Gathering, PrefetchPlanner
 from gossip_hvd.job import screen, session
 from gossip_hvd.job.sample_weight import SAMPLER, CountedPosition
-from gossip_hvd.job.shares import LEAST, Batching, Division, Nodes, divide
-from gossip_hvd.job.step_division import NAME, OTHER_WAY, StepShape, require_same_step
-from gossip_hvd.settings import setting
+from gossip_hvd.job.shares import Batching, Division, Nodes
+from gossip_hvd.job.step_division import (
+    NAME,
+    StepDivision,
+    StepShape,
+    gradient_weight,
+    require_same_step,
+)
 from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
-from gossip_hvd.torch.core.data.epochs import Order
-from gossip_hvd.torch.core.data.random_state import seed_all
+from gossip_hvd.torch.core.data.epochs import Order, micro_batches
+from gossip_hvd.torch.core.data.random_state import noise_key, seed_noise
+from gossip_hvd.torch.core.hooks.wrapped import weakly
 
-WINDOW_SECONDS = 10.0
-"""Speeds are exchanged so seldom, since a loop over ``gossip.steps`` waits for that message."""
+TO_DIVIDE_PASSES = (
+    "accumulate at least {} batches under a trainer, or by accelerator.accumulate in a plain loop "
+    "over prepare_divided"
+)
+
+SAME_PLACES = (
+    f"With {NAME}, all machines must take the same batches from the batch sampler. Call set_epoch "
+    "and begin_at alike on all machines."
+)
+
+
+class PlannedPass(NamedTuple):
+    """A pass that the sampler has planned for this rank.
+
+    Attributes:
+        step: the number of its step among those of this loop.
+        division: of that step.
+        parts: by machine, the fraction of the step that counts; see ``gradient_weight``.
+        share: with this factor, the losses of all machines add up to one machine's.
+        place: describes the step; equal on all ranks.
+        ends_step, ends_epoch: whether it is the step's last pass, and in the epoch's last step.
+    """
+
+    step: int
+    division: StepDivision
+    parts: dict[int, float]
+    share: float
+    place: str
+    ends_step: bool
+    ends_epoch: bool
+
+
+class Prefetched(NamedTuple):
+    """What a rank says at a meeting.
+
+    Attributes:
+        machine: the number of its machine's first rank.
+        has_met: whether it has been at a meeting before.
+        steps, skipped: the unfinished steps that it has yielded, and how many the loop has skipped.
+        may_divide_passes: see ``StepDivision``.
+    """
+
+    machine: int
+    has_met: bool
+    steps: int
+    skipped: int
+    may_divide_passes: bool
 
 
 class SameBatchSampler(DividedBatchSampler):
-    """Yields this rank's rows of the batches that one machine's ranks would have together.
+    """Yields this rank's part of the batches that it would have on one machine.
 
-    It has the arguments of ``DividedBatchSampler``. Without declared speeds, the shares follow the
-    times of real steps. The ranks that remain after a loss take over the lost ones' rows.
+    It has the arguments of ``DividedBatchSampler``, and its ``division`` is that of one machine.
+
+    Args:
+        passes: the batches of an optimizer step, if the caller can end a step after any of them.
 
     Raises:
         ConfigError: on every rank, if the machines' steps differ in size or cannot be divided.
     """
 
+    _position: _PlannedPosition | None
+
+    def __init__(self, *arguments: Any, passes: int = 0, **options: Any) -> None:
+        self._passes = passes
+        self._has_met = False
+        self._counts_batches = not passes
+        self._newcomers: set[int] = set()
+        self._first_common_step = 0
+        self._clock = math.inf
+        super().__init__(*arguments, **options)
+        self._weight.before_step = weakly(self.count_batches), self._planner.begin_step
+
     def _agree(
         self, length: int, limit: Batching, common: dict[str, Any], speed: Any, **_: Any
     ) -> Division:
         current = session.current()
-        speed = setting("SPEED", speed)
+        ranks = len(current.node_ranks)
+        self._machine, self._rank = self._weight.place_of(self._rank)
+        self._noise_key: tuple[int, int] | None = noise_key(self._rank)
+        self._passes = self._passes or limit.accumulation
         own = {
-            "shape": [len(current.node_ranks), *limit],
-            "machine": min(next(n for n in self._weight.nodes if self._rank in n)),
-            "speed": float(speed) if is_speed(speed) else None,
+            "shape": [ranks, limit.batch_size, self._passes],
+            "GPUs": torch.cuda.device_count() if ranks == 1 else 1,
+            "machine": self._machine,
+            "speed": declared_speed(speed),
+            "joins": current.joins,
         }
         common = {"the length of the data set": length, "drop_last": self.drop_last, **common}
-        every = gather_settings(
-            f"the batch sampler with {NAME}", common, own, mistake_in(limit, speed)
+        what = f"the batch sampler with {NAME}"
+        every = gather_settings(what, common, own, mistake_in(limit, speed))
+        first = _first_division({one["machine"]: one for one in every}, not self._counts_batches)
+        self._first = first
+        self._planner = PrefetchPlanner(
+            # Only the first pass shows whether the loop lets the caller end its steps.
+            replace(first, is_whole=first.is_whole or first.divides_passes),
+            self._machine,
+            follows_speeds=not any(one["speed"] for one in every),
+            window=1,
+            advice=SAME_PLACES,
         )
-        self._shapes = [StepShape(*one["shape"]) for one in every]
-        machines = sorted({one["machine"] for one in every})
-        names = [f"machine {machines.index(one['machine'])}" for one in every]
-        require_same_step(dict(zip(names, self._shapes, strict=True)), "the accumulation")
-        # A unit of a step gives a rank whole rows in each pass, whatever its accumulation.
-        self._unit = math.lcm(*(shape.passes for shape in self._shapes))
-        self._units = self._shapes[0].rows // self._unit
-        self._caps = [shape.rows // shape.ranks // self._unit for shape in self._shapes]
-        pairs = zip(self._caps, self._shapes, strict=True)
-        if self._units < len(every) or any(cap * one.ranks != self._units for cap, one in pairs):
-            raise ConfigError(
-                f"a step of {self._shapes[self._rank]} cannot be divided among {len(every)} ranks. "
-                "A loop of your own makes all its passes, so each rank needs a row of every batch. "
-                f"{OTHER_WAY.replace(' or the accumulation', '')}"
-            )
-        self._first_speeds = [one["speed"] or 1.0 for one in every]
-        declared = self._first_speeds if any(one["speed"] for one in every) else None
-        self._follower = SpeedFollower(current, self._units, self._caps, declared, 0)
-        self._follower.window_seconds = WINDOW_SECONDS
-        self._follower.describe_places = _describe_different_rows
-        self._length = length
-        self._clock = math.inf
-        self._passes = 0
-        self._has_own_noise = not own["machine"]
+        self._planner.joins = every[0]["joins"]  # A machine that has returned knows of its join.
+        self._weight.accumulation_differs |= len({one.passes for one in first.shapes.values()}) > 1
         self._weight.divides_data = True
         self._weight.same_batch = True
-        self._weight.follows_speeds |= self._follower.measures
+        self._weight.timers.add(self)  # Backward waits for the GPU, so that steps can be timed.
         self._weight.use(SAMPLER, is_uneven=len(every) > 1)
-        screen.tell_at_start(
-            "batch",
-            f"The machines divide each batch of {len(current.node_ranks) * limit.batch_size} rows, "
-            "so batch norm and in-batch negatives see fewer than on one machine.",
-        )
-        return self._division_after(0)
+        alone = Division(length, (limit,) * ranks, self.drop_last, borrows=False)
+        self._last_rows = 0 if self.drop_last else length % alone.step_size
+        if not first.divides_passes:
+            self._announce(first)
+        return alone
 
-    def _division_after(self, steps: int) -> Division:
-        """Return the division of the step that is so many steps ahead of the program."""
-        follower = self._follower
-        (_, speeds), *_ = follower.schedule(follower.batches + steps)
-        present = {self._rank, *(rank for node in self._weight.nodes for rank in node)}
-        if session.current().is_joining:
-            present = {*range(len(self._caps))}
-        caps = [cap if rank in present else 0 for rank, cap in enumerate(self._caps)]
-        shares = divide(self._units, speeds, caps, LEAST)
-        ranks = tuple(
-            Batching(share * self._unit // shape.passes, shape.passes)
-            for share, shape in zip(shares, self._shapes, strict=True)
-        )
-        return Division(self._length, ranks, self.drop_last, borrows=False)
+    def _announce(self, division: StepDivision) -> None:
+        division.require_divisible(TO_DIVIDE_PASSES, self._weight.has_batch_norm)
+        text = division.describe(self._machine)
+        if division.divides_passes and len(division.shapes) > 1:
+            text += " The loop gets only this machine's batches."
+        if self._last_rows:
+            text += f" Without drop_last=True, an epoch ends with {self._last_rows} rows."
+        screen.tell_at_start("batch", text)
+        screen.warn_on_each_machine(division.assumption(TO_DIVIDE_PASSES))
+
+    # Meetings ----------------------------------------------------------------------------------
+
+    def count_batches(self) -> None:
+        """Note that the loop counts batches, and needs all passes; all ranks call between steps."""
+        self._counts_batches = True
+        self._meet_newcomers()
+
+    def _meet_newcomers(self) -> None:
+        current = session.current()
+        if self._planner.joins != current.joins and not current.is_joining:
+            self._meet()
+
+    def _meet(self, *, skipped: int = 0) -> None:
+        """Divide among the machines that take part, from the first step that none has yielded."""
+        planner = self._planner
+        position = self._position
+        ahead = position.unfinished_steps if position else 0
+        mine = Prefetched(self._machine, self._has_met, ahead, skipped, not self._counts_batches)
+        with session.current().patient():
+            machines = Gathering(mine).wait()
+        every = [one for ranks in machines.values() for one in ranks]
+        older = [one for one in every if one.has_met] or every
+        if position and (skipped := max(one.skipped for one in every)):
+            position.move_to(position.done + skipped * self._passes)
+        first = planner.steps + max(one.steps for one in older) - skipped
+        self._first_common_step = first
+        self._newcomers = machines.keys() - {one.machine for one in older}
+        for planned in position.planned.values() if position else ():
+            planned.parts.update(dict.fromkeys(self._newcomers, 0.0))
+        if self._newcomers:
+            random.seed(repr(machines) + f"{session.current().joins}")
+        self._counts_batches = not all(one.may_divide_passes for one in older)
+        division = replace(self._first.among(machines), may_divide_passes=not self._counts_batches)
+        if self._first.divides_passes and not self._has_met:
+            self._announce(division)
+        self._has_met = True
+        planner.plan(division, first)
+        planner.begin_windows(first)
+        planner.measure_whole_steps(after=max(planner.steps, first - 1))
+
+    # Yielding ----------------------------------------------------------------------------------
 
     def _new_position(self, index: int) -> CountedPosition:
-        if not self._has_own_noise:  # Equal seeds would give all machines the same dropout.
-            self._has_own_noise = True
-            seed_all(int(torch.randint(2**31, (), device="cpu")), self._rank)
-        return _FollowedPosition(self.division, self._rank, index, self._end_pass)
+        self._first.require_divisible(TO_DIVIDE_PASSES, self._weight.has_batch_norm)
+        if self._noise_key and (self._machine or self._noise_key[1]):
+            seed_noise(int(torch.randint(2**31, (), device="cpu")), self._machine, self._noise_key)
+        self._noise_key = None
+        return _PlannedPosition(self.division, self._machine, index, self._end_pass)
 
-    def _division_of(self, position: CountedPosition, order: Order, step: int) -> Division:
-        assert isinstance(position, _FollowedPosition)
-        ahead = position.steps_ahead
-        self._follower.ahead = max(self._follower.ahead, ahead + 1)
-        division = self._division_after(ahead)
-        span = division.span(step)
-        position.plan(division, zlib.crc32(order[span.start : span.stop].tobytes()))
-        return division
+    def _rows_of(self, position: Any, order: Order, steps: range) -> Iterator[list[int]]:
+        width = self._passes // self.accumulation  # Accelerate's batches each count as a step.
+        for start in range(steps.start - steps.start % width, steps.stop, width):
+            self._meet_newcomers()
+            together = range(max(start, steps.start), min(start + width, steps.stop))
+            yield from self._plan_step(position, order, together)
 
-    def _end_pass(self, division: Division, rows_hash: int) -> None:
+    def _plan_step(self, position: _PlannedPosition, order: Order, steps: range) -> list[list[int]]:
+        """Return this rank's batches in an optimizer step, which has these steps of the sampler."""
+        alone = self.division
+        number = self._planner.steps + position.unfinished_steps
+        division = self._planner.division(number)
+        absent = self._newcomers if number < self._first_common_step else set()
+        if len(self._weight.nodes) == 1:  # Nobody else has to agree.
+            division = division.among([self._machine])
+        rows = order[alone.span(steps[0]).start : alone.span(steps[-1]).stop]
+        is_short = len(rows) < division.rows
+        if is_short:
+            batches = [*micro_batches(order, steps, lambda _: alone, self._rank, self.batch_size)]
+        else:
+            batches = rows.reshape(self._passes, -1, self.batch_size)[:, self._rank].tolist()
+        everyone = [range(len(alone.ranks))]
+        weights = [weight for step in steps for weight in alone.weights(step, self._rank, everyone)]
+        pieces = division.pieces(self._machine, [*map(len, batches)], is_last=is_short)
+        equal = dict.fromkeys(division.parts, 1 / len(division.parts))
+        parts = (equal if division.is_whole else division.parts) | dict.fromkeys(absent, 0.0)
+        place = f"rows with the hash {zlib.crc32(rows.tobytes())} in the parts {parts}"
+        ends_epoch = steps.start > 0 and steps.stop == self.steps
+        for index, piece in enumerate(pieces, position.fetched):
+            share = weights[piece.number] * piece.part
+            ends_step = piece is pieces[-1]
+            planned = PlannedPass(
+                position.steps, division, parts, share, place, ends_step, ends_epoch
+            )
+            position.planned[index] = planned
+        position.steps += 1
+        return [piece.select(batches[piece.number]) for piece in pieces]
+
+    # Training ----------------------------------------------------------------------------------
+
+    def begin_pass(self, lookahead: int) -> bool | None:
+        """Return whether the caller must end a step with this pass; None if it counts by itself.
+
+        Args:
+            lookahead: how many batches the loader has taken when it yields its first one. If it
+                has taken more before the first pass, the program has resumed by skipping them.
+        """
+        position = self._position
+        if position is None or position.done not in position.planned:
+            return None
+        if not self._has_met:
+            skipped = position.fetched - position.done - lookahead
+            self._meet(skipped=skipped // self._passes if skipped > 1 else 0)
+        return None if self._counts_batches else position.planned[position.done].ends_step
+
+    def _end_pass(self, position: _PlannedPosition, planned: PlannedPass) -> None:
         """Time each step; all ranks are at the same point of their programs."""
-        self._passes += 1
-        if self._passes % self.accumulation:
+        planner = self._planner
+        if not self._has_met:
+            self._counts_batches = True
+            self._meet()
+        self._meet_newcomers()
+        planner.publish(planned.division)
+        if not planned.ends_step:
             return
-        now = working_seconds()
-        units = division.shares[self._rank] / self._unit
-        speed = units / (now - self._clock) if now > self._clock else None
+        now = step_planner.working_seconds()
+        is_usual = planner.steps >= self._first_common_step and not planned.ends_epoch
+        planner.end_step(planned.division, now - self._clock if is_usual else None)
         self._clock = now
-        if self._follower.notice_joins():  # The new machine knows none of the measured speeds.
-            self._follower.begin_with([(0, self._first_speeds)])
-        self._follower.complete(speed, (0, rows_hash))
+        planner.ahead = max(planner.ahead, position.unfinished_steps - 1)
+        planner.report(planned.place)
 
 
-class _FollowedPosition(CountedPosition):
-    """A counted position in steps that each have a division of their own.
+class _PlannedPosition(CountedPosition):
+    """A counted position in passes that each have a plan.
 
     Args:
-        division, rank, index: see ``Position``.
-        end_pass: is called after each pass, with its division and the hash of its step's rows.
+        division, index: see ``Position``.
+        machine: this rank's.
+        end_pass: is called after each backward pass of the first optimizer.
+
+    Attributes:
+        planned: by their index, the passes that are not long over.
+        steps: how many have been planned.
     """
 
+    shares = ()
+
     def __init__(
-        self, division: Division, rank: int, index: int, end_pass: Callable[[Division, int], None]
+        self,
+        division: Division,
+        machine: int,
+        index: int,
+        end_pass: Callable[[_PlannedPosition, PlannedPass], None],
     ) -> None:
-        super().__init__(division, rank, index, "micro-batch")
-        self._accumulation = division.ranks[rank].accumulation
+        super().__init__(division, machine, index, "micro-batch")
+        self.planned: dict[int, PlannedPass] = {}
+        self.steps = 0
         self._end_pass = end_pass
-        self._steps: dict[int, tuple[Division, int]] = {}
         self._first_optimizer: object = None
 
     @property
-    def steps_ahead(self) -> int:
-        """How many steps the sampler has yielded that the program has not finished."""
-        done = self._index + self._passes[self._first_optimizer]
-        return max(0, self.fetched // self._accumulation - done // self._accumulation)
+    def done(self) -> int:
+        """The index of the first pass that is not complete."""
+        return self._index + self._passes[self._first_optimizer]
 
-    def plan(self, division: Division, rows_hash: int) -> None:
-        """Keep the division of the step that the sampler yields next."""
-        step = self.fetched // self._accumulation
-        self._steps[step] = division, rows_hash
-        self._steps.pop(step - self.steps_ahead - 2, None)
+    @property
+    def unfinished_steps(self) -> int:
+        """How many steps are planned and not complete."""
+        return self.steps - self.planned[self.done].step if self.done in self.planned else 0
 
     def weight(self, nodes: Nodes, optimizer: object = None) -> float:
         """See ``Position.weight``."""
-        self.division, _ = self._step_of(optimizer)
-        return super().weight(nodes, optimizer)
+        if self._is_over(optimizer):
+            return 1.0
+        planned = self._pass_of(optimizer)
+        return planned.share * gradient_weight(planned.parts, self._rank, nodes)
 
     def backward_ended(self, optimizer: object) -> str:
         """Count the pass."""
         if self._first_optimizer is None:
             self._first_optimizer = optimizer
         if optimizer == self._first_optimizer and not self._is_over(optimizer):
-            self._end_pass(*self._step_of(optimizer))
+            self._end_pass(self, self._pass_of(optimizer))
+            self.planned.pop(min(self.done, self.fetched - 1) - 1, None)
         return super().backward_ended(optimizer)
 
-    def _step_of(self, optimizer: object) -> tuple[Division, int]:
-        step = self.index(optimizer) // self._accumulation
-        return self._steps.get(step) or self._steps[max(self._steps)]
+    def _pass_of(self, optimizer: object) -> PlannedPass:
+        return self.planned.get(self.index(optimizer)) or self.planned[self.fetched - 1]
 
 
-def _describe_different_rows(_: Iterable[tuple[int, int]]) -> str:
-    return (
-        f"with {NAME}, all machines must take the same batches from the batch sampler, but they "
-        "have different rows in one step. Call set_epoch and begin_at alike on all machines."
-    )
+def _first_division(machines: Mapping[int, Any], may_divide_passes: bool) -> StepDivision:
+    """Return the division by the settings that the machines have gathered."""
+    shapes = {machine: StepShape(*one["shape"]) for machine, one in machines.items()}
+    names = [f"machine {number}" for number in range(len(shapes))]
+    require_same_step(dict(zip(names, shapes.values(), strict=True)), "the accumulation")
+    speeds = {m: shapes[m].ranks * (one["speed"] or 1.0) for m, one in machines.items()}
+    plain = StepDivision(shapes, speeds, may_divide_passes=may_divide_passes)
+    # A single process may use DataParallel.
+    spread = {m: shapes[m]._replace(devices=one["GPUs"] or 1) for m, one in machines.items()}
+    for division in (replace(plain, shapes=spread), plain):
+        if division.units >= len(shapes):
+            return division
+    # Batch sizes without a common divisor train, but gain nothing.
+    passes = math.lcm(*(shape.passes for shape in shapes.values()))
+    return replace(plain, is_whole=plain.rows >= passes * sum(s.ranks for s in shapes.values()))
 
 
 def batch_sampler_class(same_batch: bool | None) -> type[DividedBatchSampler]:

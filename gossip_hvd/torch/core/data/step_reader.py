@@ -11,6 +11,7 @@ from typing import Any
 import torch
 
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job.speed_meter import Timing
 from gossip_hvd.job.step_division import NAME, Piece, StepDivision, StepShape
 from gossip_hvd.torch.core.data.batches import is_time_first, rows_in, select_rows, tokens_in
 from gossip_hvd.torch.core.data.deferred import Indices, RowLoader
@@ -34,6 +35,8 @@ class Source:
         count_items: returns the number by which the trainer would divide the summed loss of these
             batches, or None if it takes a mean in each pass.
         sums_items: whether that number covers all ranks of the machine.
+        counts_labels: whether the mean in a pass is over its labels, and not over its rows.
+        allows_dividing_rows: whether the loss is known to be one of these means.
     """
 
     shape: StepShape
@@ -44,6 +47,8 @@ class Source:
     interleaved: bool = False
     count_items: Callable[[list[Any]], float | None] = lambda _: None
     sums_items: bool = False
+    counts_labels: bool = False
+    allows_dividing_rows: bool = False
 
 
 class StepReader:
@@ -86,34 +91,37 @@ class StepReader:
         del self._steps[self.position]
         self.position += 1
 
-    def load(self, division: StepDivision, seed: str) -> LoadedStep:
-        """Load this rank's part of the next step; random augmentation depends on the seed."""
+    def load(self, divisions: Iterator[StepDivision], seed: object) -> LoadedStep:
+        """Load this rank's part of the next step.
+
+        Args:
+            divisions: of this step and the following ones, which workers prefetch.
+            seed: of random augmentation.
+        """
+        division = next(divisions)
+        passes = self.passes(self.position)
         pieces = self._pieces(division, self.position)  # The samplers must not draw from that seed.
+        chosen = [_select(passes[piece.number], piece) for piece in pieces]
+        if self._source.rows is None or not any(isinstance(one, Indices) for one in passes):
+            return LoadedStep(division, self._machine, pieces, chosen)
         with seeded(seed, self.position, self._machine):
-            batches = [self._load(division, index, piece) for index, piece in enumerate(pieces)]
+            batches = self._source.rows.load(chosen, self._indices(divisions, self.position + 1))
         return LoadedStep(division, self._machine, pieces, batches)
 
-    def report_on(self, step: LoadedStep, seconds: float, timed_shares: list[int]) -> Report:
-        """Describe the next step, with the time of an earlier one; see ``Report``."""
+    def report_on(self, step: LoadedStep, timings: list[Timing]) -> Report:
+        """Describe the next step, with the times of earlier ones; see ``Report``."""
         passes = self.passes(self.position)
         counts = []
-        part = 0.0
         for piece, batch in zip(step.pieces, step.batches, strict=True):
-            if piece.rows is None:
-                counts.append(0)
-                part += 1 / len(step.division.shapes) if piece.is_repeated else 1
-            else:
-                tokens = tokens_in(batch)
-                counts.append(len(piece.rows) if tokens is None else tokens)
-                part += len(piece.rows) / self._size_of(passes[piece.number], step.division)
+            labels = tokens_in(batch) if piece.rows and self._source.counts_labels else None
+            counts.append(len(piece.rows or ()) if labels is None else labels)
         return Report(
             self._machine,
             [*hash_rows(passes, partial(step.division.unit_of, self._machine))],
-            part / max(1, len(passes)),
+            sum(piece.part for piece in step.pieces) / max(1, len(passes)),
             counts,
             self._count_items(step),
-            seconds,
-            timed_shares,
+            timings,
         )
 
     def _count_items(self, step: LoadedStep) -> float | None:
@@ -128,11 +136,10 @@ class StepReader:
 
     def _pieces(self, division: StepDivision, position: int) -> list[Piece]:
         passes = self.passes(position)
-        # Each machine pads an epoch's last step for its own ranks.
-        whole = not division.has_equal_shapes and not self.passes(position + 1)
-        divides_rows = not (whole or division.divides_passes)
+        is_last = not division.has_equal_shapes and not self.passes(position + 1)
+        divides_rows = not (is_last or division.divides_passes)
         sizes = [self._size_of(batch, division) if divides_rows else 0 for batch in passes]
-        return division.pieces(self._machine, sizes, whole=whole)
+        return division.pieces(self._machine, sizes, is_last=is_last)
 
     def _size_of(self, batch: Any, division: StepDivision) -> int:
         if isinstance(batch, Indices):
@@ -155,18 +162,16 @@ class StepReader:
         limit = self._source.shape.batch_size
         return rows < 2 or bool(limit and is_time_first(batch, limit))
 
-    def _load(self, division: StepDivision, index: int, piece: Piece) -> Any:
-        batch = self.passes(self.position)[piece.number]
-        if not isinstance(batch, Indices):
-            return batch if piece.rows is None else select_rows(batch, piece.rows)
-        assert self._source.rows is not None
-        rows = itertools.islice(self._own_indices(division), index, None)
-        return self._source.rows.load(next(rows), rows)
-
-    def _own_indices(self, division: StepDivision) -> Iterator[list[Any]]:
-        """Yield the indices of this rank's pieces from the next step on, if the division stays."""
-        for position in itertools.takewhile(self.passes, itertools.count(self.position)):
+    def _indices(self, divisions: Iterator[StepDivision], first: int) -> Iterator[list[Any]]:
+        """Yield the indices of this rank's pieces from this step on."""
+        for position in itertools.takewhile(self.passes, itertools.count(first)):
             passes = self.passes(position)
-            for piece in self._pieces(division, position):
-                indices = passes[piece.number].rows
-                yield indices if piece.rows is None else [indices[row] for row in piece.rows]
+            for piece in self._pieces(next(divisions), position):
+                yield _select(passes[piece.number], piece)
+
+
+def _select(batch: Any, piece: Piece) -> Any:
+    """Return a piece's indices, or its rows of a batch that is loaded."""
+    if isinstance(batch, Indices):
+        return piece.select(batch.rows)
+    return batch if piece.rows is None else select_rows(batch, piece.rows)

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from gossip_hvd.job import session
-from gossip_hvd.job.step_division import Piece, StepDivision
+from gossip_hvd.job.speed_meter import Timing
+from gossip_hvd.job.step_division import Piece, StepDivision, gradient_weight
 from gossip_hvd.torch.core.data.random_state import seeded
 
 
@@ -42,7 +43,7 @@ class Report(NamedTuple):
         part: the fraction of the step's rows that it computes.
         counts: the tokens, or else the rows, of each of its pieces.
         items: the result of ``Source.count_items``.
-        seconds, timed_shares: how long it has computed in its last step, and with which shares.
+        timings: of its latest steps.
     """
 
     machine: int
@@ -50,8 +51,7 @@ class Report(NamedTuple):
     part: float
     counts: list[int]
     items: float | None
-    seconds: float
-    timed_shares: list[int]
+    timings: list[Timing]
 
 
 class OwnPass(NamedTuple):
@@ -62,12 +62,14 @@ class OwnPass(NamedTuple):
         batch: its rows.
         share: the factor of its loss. With it, the losses of all machines add up to one machine's.
         items: what the trainer is to divide its summed loss by; None if it takes a mean.
+        is_repeated: whether all machines compute these rows.
     """
 
     number: int
     batch: Any
     share: float
     items: float | None
+    is_repeated: bool
 
 
 @dataclass(frozen=True)
@@ -81,6 +83,7 @@ class Step:
         machine: this rank's.
         is_last: whether the epoch ends with this step.
         seed: differs between steps.
+        noise_key: differs between ranks that have different seeds in the plain program.
     """
 
     passes: int
@@ -89,6 +92,7 @@ class Step:
     machine: int
     is_last: bool
     seed: tuple[int, ...]
+    noise_key: tuple[int, int]
 
     @property
     def part(self) -> float:
@@ -96,14 +100,9 @@ class Step:
         return self.parts[self.machine]
 
     def gradient_weight(self, own: OwnPass) -> float:
-        """Return the factor with which the mean gradient of all ranks is that of one machine.
-
-        If a machine is lost during the step, the rows of the others stand for the whole step.
-        """
+        """Return the factor with which the mean gradient of all ranks is that of one machine."""
         nodes = session.current().sample_weight.nodes
-        ranks = {min(node): len(node) for node in nodes}
-        computed = sum(part for machine, part in self.parts.items() if machine in ranks)
-        return own.share * sum(ranks.values()) / ranks[self.machine] / computed
+        return own.share * gradient_weight(self.parts, self.machine, nodes)
 
     @contextmanager
     def noise(self, own: OwnPass) -> Iterator[None]:
@@ -112,7 +111,7 @@ class Step:
         Python's generator is the same on machines that divide the rows of a pass. Programs decide
         by it for the whole pass, for example which optimizer steps.
         """
-        with seeded(*self.seed, self.machine, own.number):
+        with seeded(*self.seed, self.machine, self.noise_key, own.number):
             random.seed(repr((*self.seed, own.number)))
             yield
 
@@ -135,7 +134,7 @@ def own_passes(
         items = of_step
         if of_step is not None and piece.rows is not None and share:
             items = of_step * share  # The share cancels in a sum, and weighs a mean.
-        own.append(OwnPass(piece.number, batch, share, items))
+        own.append(OwnPass(piece.number, batch, share, items, piece.is_repeated))
     return own
 
 
@@ -146,7 +145,7 @@ def _share_of(
     piece = step.pieces[index]
     mine = reports[step.machine]
     if piece.rows is None:
-        return 1 / len(reports) if piece.is_repeated else 1.0
+        return piece.part
     if step.division.has_equal_shapes:
         count = mine[local_rank].counts[index]
         total = sum(ranks[local_rank].counts[index] for ranks in reports.values())

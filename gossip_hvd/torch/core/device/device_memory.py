@@ -24,6 +24,7 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of, name_of
 from gossip_hvd.compression.sparse import TopK
 from gossip_hvd.engine.device_stage import runs_on_device
+from gossip_hvd.job import session
 from gossip_hvd.methods import Method
 from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.device import cuda
@@ -222,6 +223,9 @@ class DeviceMemory(TorchMemory, Device):
         """
         if setting("OFFLOAD") == "always":
             return 0
+        weight = session.current().sample_weight if session.is_initialized() else None
+        if weight and weight.step and not weight.has_computed_whole:
+            return 0  # The peak will be higher when this machine takes over all rows.
         peak = self.streams.peak()
         if peak != self._last_peak:  # An older one may include arrays that have left since.
             self._last_peak = peak

@@ -7,6 +7,7 @@ and Accelerate divides that share as always. Whatever a script computes from ``l
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Iterator, Sized
 from typing import Any
 
@@ -20,7 +21,7 @@ from gossip_hvd.job import session
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
 from gossip_hvd.torch.core.data.epochs import PartOfEpoch, epochs_from, with_batch_sampler
-from gossip_hvd.torch.core.data.same_batch_sampler import batch_sampler_class
+from gossip_hvd.torch.core.data.same_batch_sampler import SameBatchSampler, batch_sampler_class
 
 
 class MachineSampler(PartOfEpoch):
@@ -88,7 +89,8 @@ def prepare_divided(
 
     All ranks call it, in place of ``accelerator.prepare(loader)``. All then take equally many
     optimizer steps, every sample counts once in an epoch, and gradients are weighted by their
-    samples. The result's length is the number of this rank's batches.
+    samples. The result's length is the number of this rank's batches. With ``same_batch`` it is
+    that of one machine, but a loop with ``accelerator.accumulate`` gets only this machine's passes.
 
     Args:
         accelerator: its ``gradient_accumulation_steps`` are this rank's.
@@ -123,7 +125,9 @@ def prepare_divided(
         )
     ddp.init()
     accumulation = accelerator.gradient_accumulation_steps
+    options: dict[str, Any] = {}
     if wants_same_batch(same_batch):
+        options["passes"] = accumulation
         every = session.current().gather_for_job("the accumulation", accumulation)
         if len(set(every)) == 1:  # Each batch is divided by itself, so a short step stays short.
             accumulation = 1
@@ -134,7 +138,11 @@ def prepare_divided(
         seed=seed,
         drop_last=loader.batch_sampler.drop_last,
         speed=speed,
+        **options,
     )
+    if isinstance(batches, SameBatchSampler):
+        lookahead = 2 + loader.num_workers * (loader.prefetch_factor or 0)
+        _follow_passes(accelerator, batches, lookahead)
     divided = with_batch_sampler(loader, batches, batch_size=None)
     how = {"num_processes": 1, "process_index": 0, "dispatch_batches": False}
     prepared = prepare_data_loader(
@@ -143,6 +151,21 @@ def prepare_divided(
     prepared._is_accelerate_prepared = True  # ``accelerator.prepare`` must not divide it again.
     accelerator._dataloaders.append(prepared)
     return prepared
+
+
+def _follow_passes(accelerator: Any, sampler: SameBatchSampler, lookahead: int) -> None:
+    """Let ``accumulate`` end a step with this machine's last pass; it would count all passes."""
+    alive = weakref.ref(sampler)
+
+    def accumulate(*models: Any) -> Any:
+        is_usual = accelerator.gradient_state.sync_with_dataloader
+        if is_usual and len(accelerator._optimizers) == 1 and (batches := alive()) is not None:
+            ends_step = batches.begin_pass(lookahead)
+            if ends_step is not None:
+                accelerator.step = accelerator.gradient_accumulation_steps - 1 if ends_step else 0
+        return type(accelerator).accumulate(accelerator, *models)
+
+    accelerator.accumulate = accumulate
 
 
 def endless(loader: Any, skip: int = 0) -> Iterator[Any]:
@@ -163,7 +186,11 @@ def endless(loader: Any, skip: int = 0) -> Iterator[Any]:
     """
     for epoch, done in epochs_from(skip, len(loader)):
         loader.set_epoch(epoch)
-        if not done:
+        is_divided = isinstance(batches := loader.batch_sampler, SameBatchSampler)
+        if is_divided:
+            batches.count_batches()
+            batches.begin_at(epoch * batches.steps + done // batches.accumulation)
+        if is_divided or not done:
             yield from loader
             continue
         for index, batch in enumerate(skip_first_batches(loader, done), done):

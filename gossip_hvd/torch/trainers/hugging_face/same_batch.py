@@ -28,6 +28,7 @@ from gossip_hvd.torch.core.data.same_batch import SameBatch
 from gossip_hvd.torch.core.data.step_reader import Source
 from gossip_hvd.torch.core.data.step_weights import OwnPass, Step
 from gossip_hvd.torch.trainers.hugging_face.data import GENERATED, JobData
+from gossip_hvd.torch.trainers.hugging_face.losses import allows_dividing_rows, counts_labels
 
 CountItems = Callable[[list[Any]], Any]
 """Returns the trainer's ``num_items_in_batch`` for these batches."""
@@ -35,6 +36,10 @@ CountItems = Callable[[list[Any]], Any]
 
 class EmptyPass(dict[str, torch.Tensor]):
     """Stands for a pass that another machine computes; the trainer counts no token in it."""
+
+
+class RepeatedPass(EmptyPass):
+    """Stands for a pass that all machines compute, and whose tokens another one counts."""
 
 
 @dataclass
@@ -128,15 +133,18 @@ class SameBatchData(JobData):
             self._loader = handler.train_dataloader
         handler.train_dataloader = self._loader  # Callbacks are to see real batches.
         passes = trainer.args.gradient_accumulation_steps
+        devices = max(1, trainer.args.n_gpu)
         self._same_batch.begin_epoch(
             Source(
-                StepShape(trainer.args.world_size, _batch_size_of(self._loader), passes),
+                StepShape(trainer.args.world_size, _batch_size_of(self._loader), passes, devices),
                 self._fingerprint,
                 generators_of(self._loader),
                 self._rows,
                 "gradient_accumulation_steps",
                 count_items=self._items_in,
                 sums_items=bool(getattr(trainer.args, "average_tokens_across_devices", False)),
+                counts_labels=counts_labels(trainer),
+                allows_dividing_rows=allows_dividing_rows(trainer),
             )
         )
         self._is_reading = False
@@ -167,7 +175,12 @@ class SameBatchData(JobData):
         names = getattr(trainer.model, "main_input_name", "input_ids"), "attention_mask"
         no_tokens = torch.zeros(0, dtype=torch.int64, device="cpu")
         empty = EmptyPass(dict.fromkeys(names, no_tokens))
-        return [empty] * (step.passes - len(step.own)) + [own.batch for own in step.own]
+        counts_all = step.machine == min(step.parts)
+        own = [
+            one.batch if counts_all or not one.is_repeated else RepeatedPass(empty)
+            for one in step.own
+        ]
+        return [empty] * (step.passes - len(own)) + own
 
     def train_on(self, inputs: Any, training_step: Callable[[Any, Any], Any]) -> torch.Tensor:
         """Compute a pass, and return its part of the step's loss.
@@ -177,15 +190,20 @@ class SameBatchData(JobData):
             training_step: the trainer's own; it takes a batch and ``num_items_in_batch``.
         """
         nothing = torch.zeros((), device=self._trainer.args.device)
-        if isinstance(inputs, EmptyPass):
+        if type(inputs) is EmptyPass:
             return nothing
         own = self._own.popleft()
+        counted = {}
+        if isinstance(inputs, RepeatedPass):
+            inputs = own.batch
+            counted = {n: v for n, v in vars(self._trainer).items() if n == "_total_train_tokens"}
         items = None if own.items is None else torch.full_like(self._items_like, own.items)
         if self._rows is not None and (device := getattr(self._loader, "device", None)):
             inputs = send_to_device(inputs, device)
         weighted = _WeightedBackward(self._trainer.accelerator, self._step.gradient_weight(own))
         with weighted, self._step.noise(own):
             loss: torch.Tensor = training_step(inputs, items)
+        vars(self._trainer).update(counted)  # TRL counts its tokens by itself.
         return loss * own.share if own.share else nothing  # Rows without a label have no loss.
 
     def _items_in(self, batches: list[Any]) -> float | None:
@@ -255,10 +273,10 @@ def _batch_size_of(loader: Any) -> int | None:
 
 def _require_divisible(trainer: Any, data: str) -> None:
     require_one_data_set(data)
-    if getattr(trainer.args, GENERATED, None):
+    if getattr(trainer.args, GENERATED, None) or hasattr(trainer, "_buffered_inputs"):
         raise ConfigError(
             f"{NAME} cannot divide the steps of {type(trainer).__name__}, which makes its batches "
-            "from groups of completions that it generates. Leave the option out, and halve "
+            "from completions that it generates. Leave the option out, and halve "
             "gradient_accumulation_steps for two machines to keep the size of a step."
         )
     if trainer.args.auto_find_batch_size:

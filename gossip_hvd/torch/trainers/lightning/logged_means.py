@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -83,6 +84,25 @@ class LoggedMeans:
             log({**metrics, **combined}, *args, **kwargs)
 
         patches.wrap(self._connector, "log_metrics", log_metrics)
+
+
+@contextmanager
+def counting_logs(trainer: Any, share: float) -> Iterator[None]:
+    """Let what is logged within it count by this share in the epoch's means and sums."""
+
+    def totals() -> Iterator[tuple[Any, str]]:
+        for result in trainer._results.values() if share != 1 else ():
+            if result.is_tensor and result.meta.on_epoch:
+                if result.meta.is_mean_reduction:
+                    yield result, "cumulated_batch_size"
+                if result.meta.is_mean_reduction or result.meta.is_sum_reduction:
+                    yield result, "value"
+
+    before = {(id(result), name): getattr(result, name).clone() for result, name in totals()}
+    yield
+    for result, name in totals():
+        old = before.get((id(result), name), 0)
+        setattr(result, name, old + share * (getattr(result, name) - old))
 
 
 def _combined(

@@ -32,13 +32,22 @@ from gossip_hvd.torch.trainers.lightning.data import (
     global_seed,
     is_indexed,
 )
-from gossip_hvd.torch.trainers.lightning.logged_means import LoggedMeans
+from gossip_hvd.torch.trainers.lightning.logged_means import LoggedMeans, counting_logs
 from gossip_hvd.torch.trainers.lightning.patches import (
     Patches,
     callbacks_of,
     class_names,
     module_of,
 )
+
+BATCH_HOOKS = (
+    "on_train_batch_start",
+    "on_train_batch_end",
+    "on_before_backward",
+    "on_after_backward",
+)
+
+LIBRARIES = "lightning.", "pytorch_lightning.", "gossip_hvd."
 
 
 class SameBatchData:
@@ -83,6 +92,7 @@ class SameBatchData:
         self._slots: deque[OwnPass | None] = deque()
         self._epoch: int | None = None  # whose batches are being read
         self._is_described = False
+        self._has_gathered = False
         self._is_training_on_part = False
         patches.wrap(trainer._data_connector, "_prepare_dataloader", self._prepare)
         patches.wrap(trainer.fit_loop, "setup_data", self._set_up)
@@ -161,6 +171,7 @@ class SameBatchData:
         wrap(epoch_loop.automatic_optimization, "_make_zero_grad_fn", self._zero_at_first_pass)
         wrap(trainer.strategy, "training_step", self._with_own_noise)
         wrap(trainer.strategy, "backward", self._weighted_backward)
+        wrap(trainer.strategy, "all_gather", self._gather_on_this_machine)
 
     def _postpone_epoch(self, begin: Callable[[Any], None], fetcher: Any) -> None:
         """The loader is read only when the machines have agreed on its order."""
@@ -196,7 +207,8 @@ class SameBatchData:
         self._is_training_on_part = True
         try:
             is_last = self._step.is_last and not self._slots
-            advance(_OneBatch(own.batch, progress.current.ready, is_last=is_last))
+            with counting_logs(self._trainer, own.share if own.is_repeated else 1.0):
+                advance(_OneBatch(own.batch, progress.current.ready, is_last=is_last))
         finally:
             self._is_training_on_part = False
 
@@ -233,8 +245,29 @@ class SameBatchData:
         self._same_batch.read_from(itertools.islice(self._batches_of(fetcher), done, None))
         if not self._is_described:
             self._is_described = True
-            text = f"{self._same_batch.describe()} {describe_remaining(trainer)}"
-            screen.tell_at_start("batch", text)
+            self._describe()
+
+    def _describe(self) -> None:
+        trainer = self._trainer
+        text = self._same_batch.describe()
+        division = self._same_batch.division
+        if division.divides_passes and len(division.shapes) > 1:
+            text += " training_step and hooks see only this machine's."
+            screen.warn_on_each_machine(_warning_of_hooks(trainer))
+        screen.tell_at_start("batch", f"{text} {describe_remaining(trainer)}")
+
+    def _gather_on_this_machine(self, gather: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if self._trainer.training and self._is_described and not self._has_gathered:
+            division = self._same_batch.division
+            has_all_rows = self._is_training_on_part and division.divides_passes
+            if len(division.shapes) > 1 and not has_all_rows:
+                self._has_gathered = True
+                screen.warn_on_each_machine(
+                    f"with {NAME}, all_gather returns only the rows that this machine computes. "
+                    "Within training_step it gets the whole batch if accumulate_grad_batches is at "
+                    f"least {len(division.shapes)}."
+                )
+        return gather(*args, **kwargs)
 
     def _batches_of(self, fetcher: Any) -> Iterator[Any]:
         is_one_shot = any(isinstance(one, Iterator) for one in self._deferred.flattened)
@@ -291,6 +324,23 @@ class SameBatchData:
 
     def begin_at(self, index: int, loader_states: list[Any]) -> None:
         """Do nothing: an epoch skips the batches that the trainer has counted."""
+
+
+def _warning_of_hooks(trainer: Any) -> str:
+    """Name the program's own hooks of each batch; empty if it has none."""
+    names = [
+        f"{type(owner).__name__}.{hook}"
+        for owner in (trainer.lightning_module, *trainer.callbacks)
+        for hook in BATCH_HOOKS
+        if not getattr(type(owner), hook).__module__.startswith(LIBRARIES)
+    ]
+    if not names:
+        return ""
+    return (
+        f"with {NAME}, these hooks are called only for the batches that this machine computes: "
+        f"{', '.join(names)}. What they count or average differs from the plain program, unless "
+        "they go by trainer.global_step, or move to on_before_optimizer_step."
+    )
 
 
 class _OneBatch:

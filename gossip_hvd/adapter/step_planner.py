@@ -1,0 +1,237 @@
+"""Says which division holds in which step; all ranks read the same timings, and so agree.
+
+Trainers use a ``StepPlanner``, and load a step again if its division changes. A ``DataLoader`` of
+the program cannot take back what it has prefetched, so samplers use a ``PrefetchPlanner``.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import logging
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from statistics import median_low
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from gossip_hvd.adapter.registry import run_all_pending
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.waits import seconds_waited
+from gossip_hvd.job import session
+from gossip_hvd.job.sample_weight import DividedStep
+from gossip_hvd.job.speed_meter import SpeedMeter, Timing
+from gossip_hvd.job.step_division import StepDivision
+
+log = logging.getLogger("gossip_hvd")
+
+MEASURED_AGAIN = 128
+"""From this step on, steps whose number is a power of two are computed whole."""
+
+WINDOW_SECONDS = 1.0
+"""The least time between two reports of a ``PrefetchPlanner``."""
+
+
+def working_seconds() -> float:
+    """Read a clock that stands still while this rank waits for others."""
+    return time.monotonic() - seconds_waited()
+
+
+class Gathering:
+    """Begins to gather a named tuple of JSON values from every rank; all survivors get the same."""
+
+    def __init__(self, mine: Any) -> None:
+        self._kind: Callable[..., Any] = type(mine)
+        line = np.frombuffer(f"{json.dumps(mine)}\n".encode(), np.uint8)
+        operations = session.current().operations
+        name = operations.next_name("the rows of a step")
+        self._handle = operations.submit("allgather", name, [line], [line.shape])
+
+    def wait(self) -> dict[int, list[Any]]:
+        """Return the tuples by their field ``machine``; the oldest machine of the job is first."""
+        if not self._handle.done:  # Peers may wait for the round of a step that was skipped.
+            run_all_pending()
+        machines: dict[int, list[Any]] = {}
+        for line in self._handle.wait()[0].tobytes().splitlines():
+            message = self._kind(*json.loads(line))
+            machines.setdefault(message.machine, []).append(message)
+        return machines
+
+
+class StepPlanner:
+    """One rank's copy of the plan.
+
+    Args:
+        division: that of the first step.
+        machine: this rank's number in it.
+        follows_speeds: whether the shares follow the measured times.
+
+    Attributes:
+        steps: how many are complete.
+        plans: the divisions, by the first step for which each holds.
+    """
+
+    def __init__(self, division: StepDivision, machine: int, *, follows_speeds: bool) -> None:
+        self.steps = 0
+        self.plans = {0: division}
+        self.follows_speeds = follows_speeds
+        self._session = session.current()
+        self._machine = machine
+        self._meter = SpeedMeter()
+        self._timings: list[Timing] = []
+        self._warm_up_step: int | None = None
+
+    def division(self, step: int) -> StepDivision:
+        """Return the division of this step."""
+        earlier = (first for first in self.plans if first <= step)
+        division = self.plans[max(earlier, default=min(self.plans))]
+        nth = 0 if self._warm_up_step is None else step - self._warm_up_step
+        is_first = 0 < nth <= (1 if division.divides_passes else 2)  # A new batch size may compile.
+        is_whole = is_first or (nth >= MEASURED_AGAIN and nth.bit_count() == 1)
+        return replace(division, is_whole=True) if is_whole else division
+
+    @property
+    def newest(self) -> StepDivision:
+        """The division that was planned last."""
+        return self.plans[max(self.plans)]
+
+    def plan(self, division: StepDivision, first: int) -> None:
+        """Let this division hold from this step on."""
+        present = max(step for step in self.plans if step <= self.steps)
+        self.plans = {step: one for step, one in self.plans.items() if present <= step < first}
+        self.plans[first] = division
+
+    def measure_whole_steps(self, after: int) -> None:
+        """Let all machines compute whole steps after this one, to time one machine alone."""
+        self._warm_up_step = after
+
+    def end_step(self, division: StepDivision, seconds: float | None) -> None:
+        """Count a step; it has no seconds if it was unusual, as the first one always is."""
+        if self.steps and seconds is not None:
+            part = 1.0 if division.is_whole else division.parts[self._machine]
+            self._timings.append(Timing(part, max(seconds, 1e-6)))
+        self.steps += 1
+
+    def take_timings(self) -> list[Timing]:
+        """Return what has been timed since the last call, for a report to all ranks."""
+        runs = [[*run] for _, run in itertools.groupby(self._timings, lambda one: one.part)]
+        self._timings.clear()
+        return [
+            Timing(run[0].part, median_low(one.seconds for one in run), len(run)) for run in runs
+        ]
+
+    def hear(self, reports: Mapping[int, Sequence[Any]], first: int) -> None:
+        """Plan from this step on, by the ``timings`` in the reports of each machine's ranks."""
+        for machine, ranks in reports.items():
+            for timings in zip(*(one.timings for one in ranks), strict=False):
+                self._meter.machines[machine].add(Timing(*max(timings)))
+        division = self.newest.among(reports)
+        if self.follows_speeds and any(ranks[0].timings for ranks in reports.values()):
+            division = self._meter.better_division(division, reports)
+        if division.shares != self.newest.shares:
+            self.plan(division, first)
+            if division.caps and self._session.world.rank == 0:
+                shares = [*division.shares.values()]
+                log.info("gossip_hvd: the ranks' batches now have %s samples.", shares)
+
+    def publish(self, division: StepDivision) -> None:
+        """Tell the method, the offloading and the job's status how the present step is divided."""
+        weight = self._session.sample_weight
+        samples = [0] * self._session.data_shard[1]
+        for node in weight.nodes:
+            rows = division.rows * division.parts.get(min(node), 0.0)
+            for rank in node:
+                samples[rank] = max(1, round(rows) // len(node))
+        part = division.parts.get(self._machine, 0.0)
+        own = self._meter.machines[self._machine]
+        fraction = own.fraction(part) if own.knows_fixed_cost or part == 1 else None
+        weight.step = DividedStep(tuple(samples), division.is_whole, fraction)
+        weight.has_computed_whole |= bool(self.steps and part) and (division.is_whole or part == 1)
+        weight.follows_speeds = self.follows_speeds and not division.has_smallest_share
+
+
+class WindowReport(NamedTuple):
+    """A rank's timings, the most steps that it prefetches, and its place in the data."""
+
+    machine: int
+    timings: list[Timing]
+    ahead: int
+    place: str
+
+
+class PrefetchPlanner(StepPlanner):
+    """A plan for loaders that prefetch.
+
+    Ranks report at the end of a window of steps, and read the reports at the end of the next one,
+    so nobody waits. A new division holds from the first step that no rank has prefetched.
+
+    Args:
+        division, machine, follows_speeds: see ``StepPlanner``.
+        window: the fewest steps of a window; the first one has half of them.
+        advice: what to do if the ranks are at different places.
+
+    Attributes:
+        ahead: the most steps that this rank has prefetched when a step ends.
+        joins: the number of machines that had joined the job when the windows began.
+    """
+
+    def __init__(
+        self,
+        division: StepDivision,
+        machine: int,
+        *,
+        follows_speeds: bool,
+        window: int,
+        advice: str,
+    ) -> None:
+        super().__init__(division, machine, follows_speeds=follows_speeds)
+        self.ahead = 0
+        self._window = window
+        self._advice = advice
+        self.begin_windows(0)
+
+    def begin_windows(self, first: int) -> None:
+        """Forget all times, as a machine that joins has none; the first window begins there."""
+        self.joins = self._session.joins
+        self._meter = SpeedMeter()
+        self._timings.clear()
+        self._window_end = first + math.ceil(self._window / 2)
+        self._unsent: WindowReport | None = None
+        self._sent: Gathering | None = None
+        self._hears_of_steps = False
+
+    def begin_step(self) -> None:
+        """Send reports here, since ``gossip.steps`` waits for all that was sent before a step."""
+        self._hears_of_steps = True
+        self._send()
+
+    def report(self, place: str) -> None:
+        """Call it after ``end_step``, with a text that is equal on all ranks."""
+        self._send()
+        if self.steps >= self._window_end:
+            self._window_end += max(self._window, self._read(self._sent) if self._sent else 0)
+            self._unsent = WindowReport(self._machine, self.take_timings(), self.ahead, place)
+        if not self._hears_of_steps:
+            self._send()
+        self._hears_of_steps = False
+
+    def _send(self) -> None:
+        if self._unsent is not None:
+            self._sent = Gathering(self._unsent)
+            self._unsent = None
+
+    def _read(self, sent: Gathering) -> int:
+        """Plan by the reports on the last window; return the steps in ``WINDOW_SECONDS``."""
+        reports = sent.wait()
+        every = [one for ranks in reports.values() for one in ranks]
+        present = {rank for node in self._session.sample_weight.nodes for rank in node}
+        places = {ranks[0].place for machine, ranks in reports.items() if machine in present}
+        if len(places) > 1:
+            listed = "; ".join(sorted(places))
+            raise ConfigError(f"the ranks were at different places: {listed}. {self._advice}")
+        self.hear(reports, self.steps + max(one.ahead for one in every))
+        seconds = [Timing(*timing).seconds for one in every for timing in one.timings]
+        return math.ceil(WINDOW_SECONDS / max(seconds)) if seconds else 0
