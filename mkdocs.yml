@@ -53,10 +53,11 @@ plugins:
 nav:
   - Home: index.md
   - First steps:
+      - getting-started.md
+      - examples/README.md
       - two-machines.md
       - troubleshooting.md
   - "Reference: your script":
-      - getting-started.md
       - from-ddp.md
       - integrations.md
       - run.md

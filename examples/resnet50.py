@@ -1,10 +1,11 @@
 """Trains ResNet-50 on ImageNet, or on any folder with train/CLASS and val/CLASS.
 
-    horovodrun -np 16 -H a:8,b:8 python examples/resnet50.py /data/imagenet
+    horovodrun -np 16 -H a:8,b:8 python examples/resnet50.py /data/imagenet --paper pga
+    horovodrun -np 2 python examples/resnet50.py --paper crossover --small
 
-The usual recipe: 90 epochs of SGD with momentum, a rate of 0.1 for every 256 images of a step that
-warms up for 5 epochs and falls tenfold after 30, 60 and 80, random crops and flips. The same
-command continues a run that was stopped.
+README.md beside this file lists the papers' experiments. Without ``--paper`` it has the usual
+recipe: 90 epochs of SGD with momentum, and a rate of 0.1 for every 256 images of a step that warms
+up for 5 epochs and falls tenfold after 30, 60 and 80. The same command continues a stopped run.
 
 ``--network torchvision`` trains ``torchvision.models.resnet50``. The default is the same network
 from the extra ``transformers``, which fits every build of PyTorch: the default index's torchvision
@@ -15,60 +16,53 @@ from __future__ import annotations
 
 import argparse
 import random
-from itertools import islice
+import time
+from collections.abc import Iterable, Iterator
+from itertools import count, islice
 from pathlib import Path
 
+import presets
 import torch
-from images import Images
+from images import Images, train_and_test
 from torch.nn import functional
 from torch.utils.data import DataLoader, DistributedSampler
 
 import gossip_hvd.torch as hvd  # was: import horovod.torch as hvd
+from gossip_hvd.torch.large_batch import LARS
+from gossip_hvd.torch.shuffle import RingShuffledDataset
 
 BATCHES_FOR_BATCH_NORM = 50
 NETWORKS = ("transformers", "torchvision")
+SMALL = {"embedding_size": 32, "hidden_sizes": [64, 128], "depths": [1, 1]}
 
 
-def options() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("data", type=Path, help="the folder of train and val")
-    parser.add_argument("--method", default="crossover", help="allreduce, to compare (crossover)")
-    parser.add_argument("--network", choices=NETWORKS, default=NETWORKS[0], help="whose ResNet-50")
-    parser.add_argument("--epochs", type=int, default=90, help="the schedule follows them (90)")
-    parser.add_argument("--batch", type=int, default=32, help="images of a rank in a step (32)")
-    parser.add_argument("--pixels", type=int, default=224, help="width of an image (224)")
-    parser.add_argument("--workers", type=int, default=4, help="loading processes of a rank (4)")
-    parser.add_argument("--output", type=Path, default="runs/resnet50", help="(runs/resnet50)")
-    return parser
+def epochs_of(train: Images, args: argparse.Namespace, first: int) -> Iterator[Iterable]:
+    """Yield this rank's batches for each epoch from the first on, and once more."""
+    if args.ring:
+        shard = train.shard((hvd.rank() + first) % hvd.size(), hvd.size())
+        ring = RingShuffledDataset(*map(torch.from_numpy, shard), batch_size=args.batch)
+        ring.epoch = first - 1
+        del shard
+        for _ in range(first, args.epochs):
+            yield ((torch.from_numpy(train.cropped(x.numpy())), y) for x, y in ring)
+    sampler = DistributedSampler(train, hvd.size(), hvd.rank())
+    for epoch in count(args.epochs if args.ring else first):
+        sampler.set_epoch(epoch)
+        yield DataLoader(
+            train, args.batch, sampler=sampler, num_workers=args.workers, drop_last=True
+        )
 
 
-def loaders(args: argparse.Namespace) -> tuple[DataLoader, DataLoader]:
-    """Return this rank's share of the images for training and for the test."""
-    train = Images(args.data / "train", args.pixels, varied=True)
-    test = Images(args.data / "val", args.pixels, varied=False)
-    if not train or not test:
-        options().error(f"{args.data} must have images in train/CLASS and in val/CLASS")
-    if train.classes != test.classes:
-        options().error("train and val must have the same folders, one for each class")
-    if len(train) < args.batch * hvd.size():
-        options().error(f"{len(train)} images are fewer than one step takes; lower --batch")
-    shuffled = DistributedSampler(train, hvd.size(), hvd.rank())
-    each_once = range(hvd.rank(), len(test), hvd.size())
-    return (
-        DataLoader(train, args.batch, sampler=shuffled, num_workers=args.workers, drop_last=True),
-        DataLoader(test, args.batch, sampler=each_once, num_workers=args.workers),
-    )
-
-
-def resnet50(library: str, classes: list[str]) -> torch.nn.Module:
+def resnet50(library: str, classes: list[str], small: bool = False) -> torch.nn.Module:
     """Return a new network, in which every block begins as its shortcut."""
-    if library == "torchvision":
+    if library == "torchvision" and not small:
         from torchvision import models
 
         return models.resnet50(num_classes=len(classes), zero_init_residual=True)
     from transformers import ResNetConfig, ResNetForImageClassification
 
-    model = ResNetForImageClassification(ResNetConfig(id2label=dict(enumerate(classes))))
+    config = ResNetConfig(id2label=dict(enumerate(classes)), **(SMALL if small else {}))
+    model = ResNetForImageClassification(config)
     for stage in model.resnet.encoder.stages:
         for block in stage.layers:
             torch.nn.init.zeros_(block.layer[-1].normalization.weight)
@@ -90,12 +84,6 @@ def save(model: torch.nn.Module, folder: Path) -> None:
         torch.save(model.state_dict(), folder / "resnet50.pth")
 
 
-def rate(done: float, images: int) -> float:
-    """Return the learning rate when a fraction of the run is done, for so many images a step."""
-    epoch = 90 * done
-    return 0.1 * images / 256 * min(1, epoch / 5) * 0.1 ** sum(epoch > e for e in (30, 60, 80))
-
-
 @torch.no_grad()
 def accuracy(model: torch.nn.Module, test: DataLoader, device: torch.device) -> float:
     """Return the fraction of all ranks' test images that the model classifies correctly."""
@@ -106,41 +94,60 @@ def accuracy(model: torch.nn.Module, test: DataLoader, device: torch.device) -> 
 
 
 def main() -> None:
-    args = options().parse_args()
-    hvd.init()
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--network", choices=NETWORKS, default=NETWORKS[0], help="whose ResNet-50")
+    args = presets.parse(parser, "resnet50")
+    hvd.init(node_size=args.group_size)
     random.seed(hvd.rank())
     torch.manual_seed(hvd.rank())
     device = torch.device(f"cuda:{hvd.local_rank()}" if torch.cuda.is_available() else "cpu")
     if device.type == "cuda":
         torch.cuda.set_device(device)
-    train, test = loaders(args)
+    in_16_bits = device.type == "cuda" and args.paper is not None
+    train, tested = train_and_test(args)
+    each_once = range(hvd.rank(), len(tested), hvd.size())
+    test = DataLoader(tested, args.batch, sampler=each_once, num_workers=args.workers)
+    schedule = presets.Schedule(args, hvd.size(), len(train))
 
-    model = resnet50(args.network, train.dataset.classes).to(device)
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9, weight_decay=1e-4)
-    optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), method=args.method)
+    model = resnet50(args.network, train.classes, args.small).to(device)
+    if schedule.uses_lars:
+        optimizer = LARS(model.parameters(), schedule.rate)
+    else:
+        optimizer = torch.optim.SGD(model.parameters(), schedule.rate, 0.9, weight_decay=1e-4)
+    options = {"backward_passes_per_step": schedule.passes, **schedule.gossip}
+    optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     found = hvd.restore(args.output, model=model, optimizer=optimizer)
+    done = {"epoch": -1, "seconds": 0.0} | (found.extra if found else {})
 
-    for epoch in range(found.extra["epoch"] + 1 if found else 0, args.epochs):
-        train.sampler.set_epoch(epoch)
-        for step, (images, labels) in enumerate(train, start=1):
-            done = (epoch + step / len(train)) / args.epochs
-            optimizer.param_groups[0]["lr"] = rate(done, args.batch * hvd.size())
+    epochs = epochs_of(train, args, done["epoch"] + 1)
+    for epoch in range(done["epoch"] + 1, args.epochs):
+        batches, began = iter(next(epochs)), time.monotonic()
+        for step in range(1, schedule.steps + 1):
+            factor = schedule.factor(epoch * schedule.steps + step)
+            optimizer.param_groups[0]["lr"] = schedule.rate * factor
+            if schedule.uses_lars:
+                optimizer.param_groups[0]["weight_decay"] = 5e-5 * factor
             optimizer.zero_grad()
-            loss = functional.cross_entropy(scores(model, images.to(device)), labels.to(device))
-            loss.backward()
+            for images, labels in islice(batches, schedule.passes):
+                with torch.autocast(device.type, torch.bfloat16, enabled=in_16_bits):
+                    pair = scores(model, images.to(device)), labels.to(device)
+                    loss = functional.cross_entropy(*pair, label_smoothing=args.smoothing)
+                optimizer.gossip.report_loss(loss)  # Gossip-AGA adapts its period to it.
+                (loss / schedule.passes).backward()
             optimizer.step()
+        done = {"epoch": epoch, "seconds": done["seconds"] + time.monotonic() - began}
         of_replicas = accuracy(model, test, device)
-        hvd.save_checkpoint(args.output, model=model, optimizer=optimizer, extra={"epoch": epoch})
+        hvd.save_checkpoint(args.output, model=model, optimizer=optimizer, extra=done)
         if hvd.rank() == 0:
             print(f"epoch {epoch + 1}: loss {loss.item():.3f}, top-1 {of_replicas:.1%}", flush=True)
 
     hvd.average_parameters(model)
-    hvd.recalibrate_batch_norm(model, islice(train, BATCHES_FOR_BATCH_NORM), device)
+    hvd.recalibrate_batch_norm(model, islice(next(epochs), BATCHES_FOR_BATCH_NORM), device)
     merged = accuracy(model, test, device)
     if hvd.rank() == 0:
         save(model, args.output / "merged")
-        print(f"The merged model, top-1 {merged:.1%}, is in {args.output / 'merged'}.")
+        presets.print_result(args, merged, done["seconds"], args.output / "merged")
     hvd.shutdown()
 
 

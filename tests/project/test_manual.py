@@ -13,6 +13,7 @@ DOCUMENTS = [
     *ROOT.glob("*.md"),
     *ROOT.glob("docs/**/*.md"),
     *ROOT.glob("benchmarks/**/*.md"),
+    ROOT / "examples" / "README.md",
     ROOT / "tools" / "README.md",
 ]
 SOURCES = [
