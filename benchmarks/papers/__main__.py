@@ -1,6 +1,6 @@
 """Trains a small ResNet by Horovod and by the papers' methods, on simulated hosts; needs root.
 
-    python -m benchmarks.papers           # about an hour on two idle cores
+    python -m benchmarks.papers           # about two hours on two idle cores
     python -m benchmarks.papers --save    # on a clean commit; rewrites README and Results
     python -m benchmarks.papers --seeds 0 --steps 100 --entrants Horovod SGP
 
@@ -16,8 +16,10 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from benchmarks.papers import report
-from benchmarks.papers.entrants import BATCH, ENTRANTS, EPOCHS, MEGABITS, RANKS, SEEDS
+from benchmarks.papers.entrants import ARRAYS, BATCH, DATA, ENTRANTS, EPOCHS, MEGABITS, RANKS, SEEDS
 from benchmarks.race.contenders import TUNED, Contender
 from benchmarks.race.launch import environment_of, horovodrun
 from benchmarks.race.saving import ROOT, about
@@ -27,6 +29,14 @@ from tools.tables import outdated
 
 BURST = 8_000
 """The bytes that an idle link lets pass at once; far fewer than the model has."""
+
+
+def save_samples() -> None:
+    """Write the data to files that all ranks map, so that they share one copy in memory."""
+    DATA.mkdir(parents=True, exist_ok=True)
+    samples = fashion_samples()
+    for name in ARRAYS:
+        np.save(DATA / name, getattr(samples, name))
 
 
 def launch(names: list[str], file: Path, settings: dict[str, Any]) -> None:
@@ -84,7 +94,7 @@ def main() -> str | None:
         return "papers: commit your changes first, since every run names its commit."
     file = report.SAVED if given.save else given.runs.resolve()
     file.parent.mkdir(parents=True, exist_ok=True)
-    fashion_samples()  # The hosts cannot download them.
+    save_samples()
     runs = []
     for seed in given.seeds:
         runs += measure(given.entrants, file, seed=seed, steps=given.steps, megabits=given.megabits)

@@ -5,11 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+from benchmarks.race.saving import ROOT
+
+DATA = ROOT / "build" / "fashion"
+ARRAYS = "inputs", "labels", "test_inputs", "test_labels"
+
 SEEDS = 1, 2, 3
 """The seed 0 is for trials."""
 
 RANKS, BATCH, EPOCHS, LEARNING_RATE = 8, 32, 5, 0.1
-MEGABITS = 50
+MEGABITS = 20
 
 TOLERANCE = 0.003
 """The target is the baseline's final accuracy less this."""

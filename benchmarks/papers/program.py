@@ -16,14 +16,19 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
-from benchmarks.papers.entrants import BATCH, ENTRANTS, LEARNING_RATE, Entrant
-from gossip_hvd.analysis.simulation.problems.fashion import small_fashion_samples
+from benchmarks.papers.entrants import BATCH, DATA, ENTRANTS, LEARNING_RATE, Entrant
 
 TESTED_AT = 0.1, 0.2, 0.35, 0.5, 0.6, 0.7, 0.75, 0.8, 0.85, 0.9, 0.95, 1.0
 WARM_UP = 0.05
+
+
+def mapped(name: str) -> Tensor:
+    """Return one of the data set's arrays."""
+    return torch.from_numpy(np.load(DATA / f"{name}.npy", mmap_mode="c"))
 
 
 def convolution(inputs: int, outputs: int, size: int = 3, stride: int = 1) -> nn.Module:
@@ -48,10 +53,10 @@ class Block(nn.Module):
 
 
 def resnet8() -> nn.Module:
-    """Return a ResNet with 78,000 weights, for grey images of ten classes."""
+    """Return a ResNet with 78,000 weights, whose stem quarters the image as ResNet-50's does."""
     blocks = Block(16, 16), Block(16, 32), Block(32, 64)
     head = nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10)
-    return nn.Sequential(convolution(1, 16), nn.ReLU(), *blocks, *head)
+    return nn.Sequential(convolution(1, 16, 7, 4), nn.ReLU(), *blocks, *head)
 
 
 def batches(hvd: Any, rows: int, seed: int) -> Iterator[Tensor]:
@@ -71,17 +76,16 @@ def accuracy_of_mean(hvd: Any, state: dict[str, Tensor]) -> float:
     nn.utils.vector_to_parameters(mean, floats)
     model = resnet8().eval()
     model.load_state_dict(state)
-    samples, mine = small_fashion_samples(), slice(hvd.rank(), None, hvd.size())
-    images = torch.from_numpy(samples.test_inputs[mine, None])
+    labels, mine = mapped("test_labels"), slice(hvd.rank(), None, hvd.size())
+    images = mapped("test_inputs")[mine, None]
     found = torch.cat([model(part).argmax(1) for part in images.split(125)])
-    right = (found == torch.from_numpy(samples.test_labels[mine])).sum()
-    return int(hvd.allreduce(right, op=hvd.Sum)) / len(samples.test_labels)
+    right = (found == labels[mine]).sum()
+    return int(hvd.allreduce(right, op=hvd.Sum)) / len(labels)
 
 
 def train(hvd: Any, entrant: Entrant, seed: int, steps: int) -> dict[str, list[float]]:
     """Train once; return the seconds and the test accuracy at each part in ``TESTED_AT``."""
-    samples = small_fashion_samples()
-    images, labels = torch.from_numpy(samples.inputs[:, None]), torch.from_numpy(samples.labels)
+    images, labels = mapped("inputs")[:, None], mapped("labels")
     torch.manual_seed(seed)
     model = resnet8()
     options = {**entrant.options, "seed": seed} if entrant.baseline else dict(entrant.options)
