@@ -1,5 +1,5 @@
 site_name: gossip_hvd
-site_description: Decentralized training for Horovod on networks with low bandwidth or high latency
+site_description: "A Horovod plug-in for PyTorch and Keras that trains by gossip between machines: Crossover-SGD, Gossip-PGA and GossipGraD"
 site_dir: build/site
 use_directory_urls: false  # so that the pages also open as files; the search needs a server
 strict: true

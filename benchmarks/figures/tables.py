@@ -7,10 +7,11 @@ from statistics import fmean, median
 
 from benchmarks import keras_images, keras_steps
 from benchmarks import sharded as sharding
+from benchmarks import step_cost as costs
 from benchmarks.curve.points import RUNNERS
 from benchmarks.curve.report import ms, ratio
 from benchmarks.figures.saved import settings
-from benchmarks.race.saving import RESULTS, load
+from benchmarks.race.saving import load
 from tools.tables import Tables, markdown
 
 STEPS = "steps-2", "steps-2-far", "steps-4", "steps-4-far"
@@ -53,12 +54,12 @@ def steps() -> str:
 def keras() -> str:
     """Keras's steps at equal bits, and its time to Horovod's accuracy."""
     parts = {"steps-keras": keras_steps, "images-keras": keras_images}
-    return "\n".join(
-        benchmark.table(load(stem)["rows"])
-        if (RESULTS / f"{stem}.json").exists()
-        else f"The part `{stem}` has not been measured.\n"
-        for stem, benchmark in parts.items()
-    )
+    return "\n".join(benchmark.table(load(stem)["rows"]) for stem, benchmark in parts.items())
+
+
+def step_cost() -> str:
+    """A step on loopback, without sleep."""
+    return costs.table(load("step-cost")["rows"])
 
 
 def hosts() -> str:
@@ -188,5 +189,5 @@ def further() -> str:
 
 
 TABLES: Tables = {
-    one.__name__: one for one in (steps, keras, hosts, sites, plan, torchrun, further)
+    one.__name__: one for one in (steps, step_cost, keras, hosts, sites, plan, torchrun, further)
 }

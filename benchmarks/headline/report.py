@@ -12,10 +12,8 @@ from benchmarks.headline.entrants import (
     ALL_OURS,
     ENTRANTS,
     LIMITED,
-    LLAMA_OURS,
     LORA_ALONE,
     LORA_OURS,
-    LORA_UNEQUAL,
     RIVAL_STEPS,
 )
 from benchmarks.headline.runs import (
@@ -24,7 +22,6 @@ from benchmarks.headline.runs import (
     Run,
     counted_pairs,
     counted_runs,
-    pairs_of,
     read_runs,
 )
 from benchmarks.headline.tasks import FINE_TUNING, FROM_SCRATCH, ROUND_TRIP, SHORT, TASKS
@@ -34,7 +31,7 @@ from tools.tables import Tables, markdown, outdated
 
 RUNS, TRIALS = RESULTS / "headline" / "runs.jsonl", RESULTS / "headline" / "trials.jsonl"
 
-QUOTED = LORA_OURS, ALL_OURS, LORA_UNEQUAL, LLAMA_OURS
+QUOTED = LORA_OURS, ALL_OURS
 """The entrants whose speed-ups README gives."""
 
 LINES = {
@@ -69,7 +66,7 @@ def _speedups(pairs: Sequence[Pair]) -> str:
 
 
 def table(runs: Sequence[Run], task: str) -> str:
-    """Return the results of a task's entrants in Markdown, and which pairs do not count."""
+    """Return the results of a task's entrants in Markdown."""
     names = [name for name, entrant in ENTRANTS.items() if entrant.setting.task == task]
     rows = []
     for name in names:
@@ -84,22 +81,10 @@ def table(runs: Sequence[Run], task: str) -> str:
                 _speedups(pairs),
                 "" if name == LIMITED else losses,
                 f"{fmean(run['step_seconds'] for run in own):.2f}",
-                ", ".join(f"{1e3 * run['gauge']:.1f}" for run in own),
             ]
         )
-    head = "", "seconds", "speed-up (by seed)", "test loss, by seed", "a step: s", "gauge: ms"
-    return markdown(head, rows) + _discarded(runs, names)
-
-
-def _discarded(runs: Sequence[Run], names: Sequence[str]) -> str:
-    found = [
-        f"{speedup([pair]):.2f} ({name}, seed {seed})"
-        for name in names
-        if ENTRANTS[name].against
-        for seed in ENTRANTS[name].seeds
-        for pair in pairs_of(runs, name, seed)[1:]
-    ]
-    return f"\nThe pairs that were discarded had speed-ups of {', '.join(found)}.\n" * bool(found)
+    head = "", "seconds", "speed-up (by seed)", "test loss, by seed", "a step: s"
+    return markdown(head, rows)
 
 
 def table_of_trials(trials: Sequence[Run]) -> str:
@@ -137,21 +122,13 @@ def has_headline(runs: Sequence[Run]) -> bool:
 def headline() -> str:
     """Return README's sentences."""
     runs = read_runs(RUNS)
-    lora, whole, unequal, llama = (counted_pairs(runs, one) for one in QUOTED)
+    lora, whole = (counted_pairs(runs, one) for one in QUOTED)
     return (
         f"Two simulated machines with {TASKS[FINE_TUNING].megabits} Mbit/s and {ROUND_TRIP} ms "
         f"between them fine-tune distilgpt2, which has {whole[0].run['weights'] / 1e6:.0f} million "
         f"weights, **{speedup(lora):.1f} times as fast as one machine with LoRA, and "
-        f"{speedup(whole):.1f} times with all weights**. With LoRA and a second machine at a third "
-        f"of the speed, it is {speedup(unequal):.1f} times "
-        "([figures and losses](docs/results.md#one-configuration-on-two-hosts)).\n\n"
-        f"With {TASKS[FROM_SCRATCH].megabits} Mbit/s, they train a Llama-style model of "
-        f"{llama[0].run['weights'] / 1e6:.1f} million weights from scratch "
-        f"**{speedup(llama):.1f} times as fast as one machine at the best batch size and learning "
-        "rate that we found**, to a test loss of "
-        f"{fmean(one.run['loss'] for one in llama):.2f} against "
-        f"{fmean(one.alone['loss'] for one in llama):.2f} "
-        "([figures and rivals](docs/results.md#a-long-run-against-a-tuned-machine)).\n"
+        f"{speedup(whole):.1f} times with all weights** "
+        "([figures and losses](docs/results.md#one-configuration-on-two-hosts)).\n"
     )
 
 

@@ -1,4 +1,4 @@
-"""The figures of Results come from the files of one run of the one command."""
+"""The figures of Results come from the files of the one command."""
 
 import argparse
 import subprocess
@@ -17,12 +17,11 @@ def test_the_pages_show_the_saved_figures():
     assert [name for name in TABLES if pages.count(f"<!-- table: {name} -->") != 1] == []
 
 
-def test_all_files_are_from_the_one_command_at_one_clean_commit():
+def test_all_files_are_from_the_one_command_at_a_clean_commit():
     saved = {path.stem for path in RESULTS.glob("*.json")}
-    assert saved | {"steps-keras", "images-keras"} == {*PARTS}
+    assert saved == {*PARTS}
     abouts = {stem: load(stem)["about"] for stem in saved}
-    (commit,) = {about["commit"] for about in abouts.values()}
-    assert len(commit) == 12
+    assert {len(about["commit"]) for about in abouts.values()} == {12}
     for name in saved:
         words = abouts[name]["command"].replace("--inside", "").split()
         assert " ".join(words) == f"python -m benchmarks.{PARTS[name]} --save {name}"
