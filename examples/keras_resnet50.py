@@ -93,6 +93,7 @@ def network(pixels: int, classes: int, small: bool) -> keras.Model:
         return keras.applications.ResNet50(weights=None, input_tensor=inputs, classes=classes)
     x = layers.ReLU()(layers.BatchNormalization()(layers.Conv2D(32, 8, 4)(inputs)))
     x = layers.ReLU()(x + layers.BatchNormalization()(layers.Conv2D(32, 3, padding="same")(x)))
+    x = layers.AveragePooling2D(3, 2)(x)
     return keras.Model(inputs, layers.Dense(classes, "softmax")(layers.Flatten()(x)))
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
-from statistics import fmean, median_low
+from statistics import fmean, median_high, median_low
 from typing import NamedTuple
 
 from gossip_hvd.job.shares import WORTHWHILE
@@ -43,7 +43,7 @@ class MachineTimes:
     def __init__(self) -> None:
         self._part = 0.0
         self._seconds: deque[float] = deque(maxlen=MOST_STEPS)
-        self._fixed: deque[float] = deque(maxlen=MOST_STEPS)
+        self._fixed: deque[list[float]] = deque(maxlen=3)  # the values of f after each whole step
         self._whole = 0.0
         self._to_compare = 0
 
@@ -58,8 +58,10 @@ class MachineTimes:
             self._whole = median_low(self._seconds)
             self._to_compare = COMPARED_STEPS
         elif compared := min(steps, self._to_compare):
+            if self._to_compare == COMPARED_STEPS:
+                self._fixed.append([])
             self._to_compare -= compared
-            self._fixed.extend([(seconds / self._whole - part) / (1 - part)] * compared)
+            self._fixed[-1].extend([(seconds / self._whole - part) / (1 - part)] * compared)
 
     @property
     def steps(self) -> int:
@@ -69,11 +71,13 @@ class MachineTimes:
     @property
     def knows_fixed_cost(self) -> bool:
         """Whether f has been measured; until then it counts as 0."""
-        return len(self._fixed) > 1
+        return any(len(values) > 1 for values in self._fixed)
 
     def fraction(self, part: float) -> float:
         """Return t(p) / t(1)."""
-        fixed = min(max(median_low(self._fixed), 0.0), 0.99) if self.knows_fixed_cost else 0.0
+        # A disturbance raises f if it meets a divided step, and lowers f if it meets a whole one.
+        measured = [median_low(values) for values in self._fixed if len(values) > 1]
+        fixed = min(max(median_high(measured or [0.0]), 0.0), 0.99)
         return fixed + (1 - fixed) * part
 
     def seconds(self, part: float) -> float:

@@ -89,14 +89,14 @@ def test_too_few_rows_for_batch_norm_or_for_the_gpus_are_refused():
 def follow(slowness, fixed=0.03, noise=0.0):
     """Return the first machine's rows of 32 in each step, and the meter.
 
-    ``slowness`` is that of the second machine, by step. The first two steps are whole.
+    ``slowness`` is that of the second machine, by step. Steps 0, 1 and 60 are whole.
     """
     generator, meter, history = random.Random(1), SpeedMeter(), []
     division = two_machines(StepShape(1, 32, 1))
     for step in range(70):
         history.append(32 * division.parts[0])
         for machine, factor in enumerate((1, slowness(step))):
-            part = 1 if step < 2 else division.parts[machine]
+            part = 1 if step in (0, 1, 60) else division.parts[machine]
             seconds = factor * (fixed + (1 - fixed) * part) * generator.uniform(1, 1 + noise)
             meter.machines[machine].add(Timing(part, seconds))
         division = meter.better_division(division, (0, 1))
@@ -114,12 +114,13 @@ def test_shares_reach_the_speeds_after_the_whole_steps_and_ignore_noise():
 @pytest.mark.parametrize("slow_steps", [[0], [2], range(10, 30)])
 def test_equal_machines_return_to_equal_shares_and_know_a_whole_step(fixed, slow_steps):
     history, meter = follow(lambda step: 5 if step in slow_steps else 1, fixed)
-    assert history[-1] == 16
+    assert history[59] == history[-1] == 16
     assert [one.seconds(1) for one in meter.machines.values()] == pytest.approx([1, 1])
 
 
 def test_a_slow_spell_during_the_whole_steps_decides_nothing_for_good():
-    assert follow(lambda step: 5 if step < 2 else 1, fixed=0.55)[0][-1] <= 18
+    history, _ = follow(lambda step: 5 if step < 2 else 1, fixed=0.55)
+    assert [history[step] for step in (2, 59, -1)] == [28, 20, 16]
 
 
 def test_a_share_is_the_smallest_at_one_pass():
