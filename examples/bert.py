@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from presets import method_options, positive
+from presets import folder_of, method_options, positive
 from transformers import AutoTokenizer, BertConfig, BertForPreTraining
 
 import gossip_hvd.torch as hvd  # was: import horovod.torch as hvd
@@ -63,7 +63,7 @@ def options() -> argparse.Namespace:
     args = parser.parse_args()
     if not args.text.is_file():
         parser.error(f"{args.text} is not a file")
-    args.output = args.output or Path("runs", f"bert-{args.method}{'-small' * args.small}")
+    args.output = args.output or folder_of("bert", parser, args)
     return args
 
 
@@ -104,6 +104,7 @@ def main() -> None:
     torch.manual_seed(hvd.rank())
     if has_gpu := torch.cuda.is_available():
         torch.cuda.set_device(hvd.local_rank())
+    in_16_bits = has_gpu and torch.cuda.get_device_capability() >= (8, 0)
     tokens = own_tokens(args.text, args.small)
     train, test = tokens.tensor_split([len(tokens) * 19 // 20])
     if len(test) < args.context:
@@ -125,7 +126,7 @@ def main() -> None:
         factor = min(step / warm_up, 1 - (step - 1) / args.steps)
         optimizer.param_groups[0]["lr"] = args.rate * factor
         optimizer.zero_grad()
-        with torch.autocast(model.device.type, torch.bfloat16, enabled=has_gpu):
+        with torch.autocast(model.device.type, torch.bfloat16, enabled=in_16_bits):
             loss = model(**batch_of(train, args, model)).loss
         optimizer.gossip.report_loss(loss)  # Gossip-AGA adapts its period to it.
         loss.backward()

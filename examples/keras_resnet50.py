@@ -90,11 +90,13 @@ def network(pixels: int, classes: int, small: bool) -> keras.Model:
     """Return ResNet-50, or a network of one residual block."""
     inputs = layers.Input((pixels, pixels, 3))
     if not small:
-        return keras.applications.ResNet50(weights=None, input_tensor=inputs, classes=classes)
+        return keras.applications.ResNet50(
+            weights=None, input_tensor=inputs, classes=classes, classifier_activation=None
+        )
     x = layers.ReLU()(layers.BatchNormalization()(layers.Conv2D(32, 8, 4)(inputs)))
     x = layers.ReLU()(x + layers.BatchNormalization()(layers.Conv2D(32, 3, padding="same")(x)))
     x = layers.AveragePooling2D(3, 2)(x)
-    return keras.Model(inputs, layers.Dense(classes, "softmax")(layers.Flatten()(x)))
+    return keras.Model(inputs, layers.Dense(classes)(layers.Flatten()(x)))
 
 
 def accuracy(model: keras.Model, test: Images, size: int) -> float:
@@ -110,7 +112,9 @@ def main() -> None:
     hvd.init(node_size=args.group_size)
     if gpus := tf.config.list_physical_devices("GPU"):
         tf.config.set_visible_devices(gpus[hvd.local_rank()], "GPU")
-        keras.mixed_precision.set_global_policy("mixed_bfloat16")
+        details = tf.config.experimental.get_device_details(gpus[0])
+        if details.get("compute_capability", ()) >= (8, 0):
+            keras.mixed_precision.set_global_policy("mixed_bfloat16")
     keras.utils.set_random_seed(hvd.rank())
     train, test = train_and_test(args)
     schedule = presets.Schedule(args, hvd.size(), len(train))
@@ -131,7 +135,8 @@ def main() -> None:
         average_aggregated_gradients=True,
         **schedule.gossip,
     )
-    model.compile(optimizer, keras.losses.CategoricalCrossentropy(label_smoothing=args.smoothing))
+    loss = keras.losses.CategoricalCrossentropy(from_logits=True, label_smoothing=args.smoothing)
+    model.compile(optimizer, loss)
 
     args.output.mkdir(parents=True, exist_ok=True)
     clock = Clock(args.output / "seconds.txt")

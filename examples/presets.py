@@ -58,10 +58,21 @@ def parse(parser: argparse.ArgumentParser, name: str) -> argparse.Namespace:
     elif args.data is None:
         parser.error("name the folder of the images, or add --small")
     args = parser.parse_args()
-    experiment = [args.paper, args.method, args.group_size] if args.paper or args.small else []
-    words = filter(None, [name, *experiment, args.small and "small"])
-    args.output = args.output or Path("runs", "-".join(map(str, words)))
+    is_experiment = args.paper or args.small
+    args.output = args.output or (
+        folder_of(name, parser, args) if is_experiment else Path("runs", name)
+    )
     return args
+
+
+def folder_of(name: str, parser: argparse.ArgumentParser, args: argparse.Namespace) -> Path:
+    """Return a folder that is named after the settings, so that no other experiment resumes it."""
+    words = [
+        f"{option}={getattr(value, 'name', value)}"
+        for option, value in vars(args).items()
+        if value != parser.get_default(option) and option not in ("workers", "save_every")
+    ]
+    return Path("runs", ",".join([name, *words]))
 
 
 def positive(text: str) -> int:

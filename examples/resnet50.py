@@ -103,7 +103,8 @@ def main() -> None:
     device = torch.device(f"cuda:{hvd.local_rank()}" if torch.cuda.is_available() else "cpu")
     if device.type == "cuda":
         torch.cuda.set_device(device)
-    in_16_bits = device.type == "cuda" and args.paper is not None
+    in_16_bits = bool(args.paper) and device.type == "cuda"
+    in_16_bits = in_16_bits and torch.cuda.get_device_capability() >= (8, 0)
     train, tested = train_and_test(args)
     each_once = range(hvd.rank(), len(tested), hvd.size())
     test = DataLoader(tested, args.batch, sampler=each_once, num_workers=args.workers)

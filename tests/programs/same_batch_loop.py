@@ -93,19 +93,26 @@ def accelerated(machine, options, *, size, passes, reduction="mean", skip=0, wor
     batches = itertools.chain(accelerator.skip_first_batches(loader, skip), loader)
     if loop == "endless":
         batches = itertools.islice(endless(loader, skip), 20)
+    if loop == "endless later":
+        batches = itertools.chain(loader, itertools.islice(endless(loader), 20))
     for number, (points, targets, _) in enumerate(batches, 1):
         say("size", len(points))
         with nullcontext() if loop == "counting" else accelerator.accumulate(model):
             loss = torch.nn.functional.mse_loss(model(points), targets, reduction=reduction)
+            if loop == "irregular":
+                accelerator.backward(model(points).mean())
             accelerator.backward(loss)
             if loop != "counting" or number % passes == 0:
                 optimizer.step()
                 optimizer.zero_grad()
+        if loop == "irregular" and number == 9:
+            next(iter(loader))
     say_weights(model)
 
 
 def case_accelerate_divides_passes_also_after_skipping_batches():
-    for how in ({"size": 1}, {"size": 3, "skip": 8, "workers": 2}) if HAS_ACCELERATE else ():
+    loops = {"size": 1, "loop": "irregular"}, {"size": 3, "skip": 8, "workers": 2}
+    for how in loops if HAS_ACCELERATE else ():
         plain, job = plain_and_job(partial(accelerated, passes=4, reduction="sum", **how))
         require_same_weights(plain, job)
         assert len(job[1].said("size")) < len(plain[0].said("size")) / 2
@@ -114,6 +121,7 @@ def case_accelerate_divides_passes_also_after_skipping_batches():
 
 def case_accelerate_divides_rows_if_the_loop_counts_its_batches():
     loops = {"loop": "counting"}, {"loop": "endless", "skip": 4}, {"passes": 1, "skip": 3}
+    loops += ({"loop": "endless later"},)
     for how in loops if HAS_ACCELERATE else ():
         plain, job = plain_and_job(partial(accelerated, **{"size": 8, "passes": 2} | how))
         require_same_weights(plain, job)

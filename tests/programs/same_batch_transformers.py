@@ -186,6 +186,7 @@ def case_only_known_losses_are_divided_without_a_warning():
     def judged(model, kind=transformers.Trainer):
         trainer = object.__new__(kind)
         trainer.model = object.__new__(getattr(transformers, model))
+        trainer.args = None
         vars(trainer.model).update(config=None)
         return losses.allows_dividing_rows(trainer), losses.counts_labels(trainer)
 

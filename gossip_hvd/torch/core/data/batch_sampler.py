@@ -157,6 +157,7 @@ class DividedBatchSampler:
                 )
             for rows in self._rows_of(position, order, range(done, self.steps)):
                 position.fetched += 1
+                self._position = position  # The program may have looked into another loop.
                 self._weight.move(self._loop, position)
                 yield rows
         position.is_exhausted = True

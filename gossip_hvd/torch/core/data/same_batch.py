@@ -243,7 +243,8 @@ class SameBatch:
             return None
         reader.advance()
         self._next = self._load_step(self._planner.steps + 1)
-        is_usual = self.has_step or reader.position == 1  # An epoch's last step may be short.
+        has_all_passes = self.division.divides_passes and passes == self._source.shape.passes
+        is_usual = self.has_step or has_all_passes or reader.position == 1  # Else it may be short.
         began = step_planner.working_seconds() - loaded.seconds
         self._running = loaded.step.division, began if is_usual else None
         self._planner.publish(loaded.step.division)

@@ -54,8 +54,8 @@ class PlannedPass(NamedTuple):
         division: of that step.
         parts: by machine, the fraction of the step that counts; see ``gradient_weight``.
         share: with this factor, the losses of all machines add up to one machine's.
-        place: describes the step; equal on all ranks.
-        ends_step, ends_epoch: whether it is the step's last pass, and in the epoch's last step.
+        place: describes the step's rows and shares; equal on all ranks.
+        ends_step, is_short: whether it is the step's last pass, and the step has fewer rows.
     """
 
     step: int
@@ -64,7 +64,7 @@ class PlannedPass(NamedTuple):
     share: float
     place: str
     ends_step: bool
-    ends_epoch: bool
+    is_short: bool
 
 
 class Prefetched(NamedTuple):
@@ -104,6 +104,7 @@ class SameBatchSampler(DividedBatchSampler):
         self._counts_batches = not passes
         self._newcomers: set[int] = set()
         self._first_common_step = 0
+        self._history = 0  # a hash of the rows and shares of all steps since then
         self._clock = math.inf
         super().__init__(*arguments, **options)
         self._weight.before_step = weakly(self.count_batches), self._planner.begin_step
@@ -152,7 +153,7 @@ class SameBatchSampler(DividedBatchSampler):
         division.require_divisible(TO_DIVIDE_PASSES, self._weight.has_batch_norm)
         text = division.describe(self._machine)
         if division.divides_passes and len(division.shapes) > 1:
-            text += " The loop gets only this machine's batches."
+            text += " The loop gets only this machine's batches, fewer than len(loader)."
         if self._last_rows:
             text += f" Without drop_last=True, an epoch ends with {self._last_rows} rows."
         screen.tell_at_start("batch", text)
@@ -184,6 +185,7 @@ class SameBatchSampler(DividedBatchSampler):
             position.move_to(position.done + skipped * self._passes)
         first = planner.steps + max(one.steps for one in older) - skipped
         self._first_common_step = first
+        self._history = 0
         self._newcomers = machines.keys() - {one.machine for one in older}
         for planned in position.planned.values() if position else ():
             planned.parts.update(dict.fromkeys(self._newcomers, 0.0))
@@ -202,6 +204,12 @@ class SameBatchSampler(DividedBatchSampler):
 
     def _new_position(self, index: int) -> CountedPosition:
         self._first.require_divisible(TO_DIVIDE_PASSES, self._weight.has_batch_norm)
+        planner = self._planner
+        if self._has_met and self._counts_batches and planner.newest.may_divide_passes:
+            divided_passes = planner.newest.divides_passes
+            planner.plan(replace(planner.newest, may_divide_passes=False), planner.steps)
+            if divided_passes:
+                self._announce(planner.newest)
         if self._noise_key and (self._machine or self._noise_key[1]):
             seed_noise(int(torch.randint(2**31, (), device="cpu")), self._machine, self._noise_key)
         self._noise_key = None
@@ -233,13 +241,12 @@ class SameBatchSampler(DividedBatchSampler):
         pieces = division.pieces(self._machine, [*map(len, batches)], is_last=is_short)
         equal = dict.fromkeys(division.parts, 1 / len(division.parts))
         parts = (equal if division.is_whole else division.parts) | dict.fromkeys(absent, 0.0)
-        place = f"rows with the hash {zlib.crc32(rows.tobytes())} in the parts {parts}"
-        ends_epoch = steps.start > 0 and steps.stop == self.steps
+        place = f"{zlib.crc32(rows.tobytes())} {parts}"
         for index, piece in enumerate(pieces, position.fetched):
             share = weights[piece.number] * piece.part
             ends_step = piece is pieces[-1]
             planned = PlannedPass(
-                position.steps, division, parts, share, place, ends_step, ends_epoch
+                position.steps, division, parts, share, place, ends_step, is_short
             )
             position.planned[index] = planned
         position.steps += 1
@@ -247,20 +254,29 @@ class SameBatchSampler(DividedBatchSampler):
 
     # Training ----------------------------------------------------------------------------------
 
-    def begin_pass(self, lookahead: int) -> bool | None:
+    def begin_pass(self, lookahead: int, *, is_usual: bool) -> bool | None:
         """Return whether the caller must end a step with this pass; None if it counts by itself.
 
         Args:
             lookahead: how many batches the loader has taken when it yields its first one. If it
                 has taken more before the first pass, the program has resumed by skipping them.
+            is_usual: whether there is one optimizer, which steps at the end of an epoch.
         """
         position = self._position
-        if position is None or position.done not in position.planned:
+        if position is None or position is not self._weight.position:
+            return None
+        position.leave_batch()
+        if position.done not in position.planned:
             return None
         if not self._has_met:
+            self._counts_batches |= not is_usual
             skipped = position.fetched - position.done - lookahead
             self._meet(skipped=skipped // self._passes if skipped > 1 else 0)
-        return None if self._counts_batches else position.planned[position.done].ends_step
+        if self._passes == 1 or not self._planner.newest.may_divide_passes:
+            return None
+        self._planner.ahead = max(self._planner.ahead, lookahead)  # A share may become one pass.
+        position.batch = position.done
+        return position.planned[position.done].ends_step
 
     def _end_pass(self, position: _PlannedPosition, planned: PlannedPass) -> None:
         """Time each step; all ranks are at the same point of their programs."""
@@ -268,16 +284,20 @@ class SameBatchSampler(DividedBatchSampler):
         if not self._has_met:
             self._counts_batches = True
             self._meet()
+        elif planner.steps and self._weight.step is None:  # Another model has been attached.
+            self._meet()
         self._meet_newcomers()
         planner.publish(planned.division)
         if not planned.ends_step:
             return
         now = step_planner.working_seconds()
-        is_usual = planner.steps >= self._first_common_step and not planned.ends_epoch
+        if is_common := planner.steps >= self._first_common_step:
+            self._history = zlib.crc32(planned.place.encode(), self._history)
+        is_usual = is_common and not planned.is_short
         planner.end_step(planned.division, now - self._clock if is_usual else None)
         self._clock = now
         planner.ahead = max(planner.ahead, position.unfinished_steps - 1)
-        planner.report(planned.place)
+        planner.report(f"rows and shares with the hash {self._history}")
 
 
 class _PlannedPosition(CountedPosition):
@@ -291,9 +311,9 @@ class _PlannedPosition(CountedPosition):
     Attributes:
         planned: by their index, the passes that are not long over.
         steps: how many have been planned.
+        batch: the index of the program's batch, if a caller tells it; any number of backward
+            passes then count as one.
     """
-
-    shares = ()
 
     def __init__(
         self,
@@ -305,8 +325,14 @@ class _PlannedPosition(CountedPosition):
         super().__init__(division, machine, index, "micro-batch")
         self.planned: dict[int, PlannedPass] = {}
         self.steps = 0
+        self.batch: int | None = None
         self._end_pass = end_pass
         self._first_optimizer: object = None
+
+    @property
+    def shares(self) -> tuple[int, ...]:
+        """None, since the planner publishes them."""
+        return ()
 
     @property
     def done(self) -> int:
@@ -320,13 +346,15 @@ class _PlannedPosition(CountedPosition):
 
     def weight(self, nodes: Nodes, optimizer: object = None) -> float:
         """See ``Position.weight``."""
-        if self._is_over(optimizer):
+        if self.batch is None and self._is_over(optimizer):
             return 1.0
         planned = self._pass_of(optimizer)
         return planned.share * gradient_weight(planned.parts, self._rank, nodes)
 
     def backward_ended(self, optimizer: object) -> str:
         """Count the pass."""
+        if self.batch is not None and self.done > self.batch:
+            return ""
         if self._first_optimizer is None:
             self._first_optimizer = optimizer
         if optimizer == self._first_optimizer and not self._is_over(optimizer):
@@ -334,8 +362,16 @@ class _PlannedPosition(CountedPosition):
             self.planned.pop(min(self.done, self.fetched - 1) - 1, None)
         return super().backward_ended(optimizer)
 
+    def leave_batch(self) -> None:
+        """Count ``batch`` as done, also if it has had no backward pass."""
+        if self.batch == self.done:
+            self._end_pass(self, self.planned[self.done])
+            self.move_to(self.done + 1)
+        self.batch = None
+
     def _pass_of(self, optimizer: object) -> PlannedPass:
-        return self.planned.get(self.index(optimizer)) or self.planned[self.fetched - 1]
+        index = self.index(optimizer) if self.batch is None else self.batch
+        return self.planned.get(index) or self.planned[self.fetched - 1]
 
 
 def _first_division(machines: Mapping[int, Any], may_divide_passes: bool) -> StepDivision:
@@ -345,11 +381,12 @@ def _first_division(machines: Mapping[int, Any], may_divide_passes: bool) -> Ste
     require_same_step(dict(zip(names, shapes.values(), strict=True)), "the accumulation")
     speeds = {m: shapes[m].ranks * (one["speed"] or 1.0) for m, one in machines.items()}
     plain = StepDivision(shapes, speeds, may_divide_passes=may_divide_passes)
-    # A single process may use DataParallel.
+    # A single process may use DataParallel; respect that if the batch has room.
     spread = {m: shapes[m]._replace(devices=one["GPUs"] or 1) for m, one in machines.items()}
-    for division in (replace(plain, shapes=spread), plain):
-        if division.units >= len(shapes):
-            return division
+    if (division := replace(plain, shapes=spread)).units >= 2 * len(shapes):
+        return division
+    if plain.units >= len(shapes):
+        return plain
     # Batch sizes without a common divisor train, but gain nothing.
     passes = math.lcm(*(shape.passes for shape in shapes.values()))
     return replace(plain, is_whole=plain.rows >= passes * sum(s.ranks for s in shapes.values()))

@@ -156,14 +156,16 @@ def prepare_divided(
 def _follow_passes(accelerator: Any, sampler: SameBatchSampler, lookahead: int) -> None:
     """Let ``accumulate`` end a step with this machine's last pass; it would count all passes."""
     alive = weakref.ref(sampler)
+    own_accumulate = accelerator.accumulate
 
     def accumulate(*models: Any) -> Any:
-        is_usual = accelerator.gradient_state.sync_with_dataloader
-        if is_usual and len(accelerator._optimizers) == 1 and (batches := alive()) is not None:
-            ends_step = batches.begin_pass(lookahead)
+        if (batches := alive()) is not None:
+            is_usual = accelerator.gradient_state.sync_with_dataloader
+            is_usual &= len(accelerator._optimizers) == 1
+            ends_step = batches.begin_pass(lookahead, is_usual=is_usual)
             if ends_step is not None:
                 accelerator.step = accelerator.gradient_accumulation_steps - 1 if ends_step else 0
-        return type(accelerator).accumulate(accelerator, *models)
+        return own_accumulate(*models)
 
     accelerator.accumulate = accumulate
 

@@ -18,6 +18,9 @@ MEAN_OVER_LABELS = (
 KNOWN_TRAINERS = ("Trainer", "SFTTrainer", "DPOTrainer", "RewardTrainer", "GossipTrainer")
 """Those that take the model's loss, or a mean over the rows."""
 
+KNOWN_LOSS_TYPES = {"nll", "chunked_nll", "dft", "sigmoid", "hinge", "ipo", "robust"}
+"""Values of TRL's ``loss_type`` that combine no rows."""
+
 
 def allows_dividing_rows(trainer: Any) -> bool:
     """Return whether the loss is known to be a mean over the rows or over their labels."""
@@ -25,6 +28,9 @@ def allows_dividing_rows(trainer: Any) -> bool:
     if _own_methods(trainer, "compute_loss") or _own_methods(trainer, "training_step"):
         return False
     if getattr(trainer, "compute_loss_func", None) or not _is_of_transformers(model):
+        return False
+    kinds = getattr(trainer.args, "loss_type", None) or ()
+    if not KNOWN_LOSS_TYPES.issuperset([kinds] if isinstance(kinds, str) else kinds):
         return False
     balances_experts = getattr(model.config, "output_router_logits", False)
     return type(model).__name__.endswith(MEAN_OVER_LABELS) and not balances_experts
