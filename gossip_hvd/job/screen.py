@@ -49,7 +49,7 @@ def warn_on_each_machine(text: str) -> None:
     """Log a warning on one rank of every such machine, unless the text is empty."""
     current = session.current()
     if text and current.world.rank == current.reporting_rank:
-        warn(text)
+        warn(f"Warning: {text}")
 
 
 def tell_at_start(line: Line, sentence: str) -> None:

@@ -216,7 +216,7 @@ class StepDivision:
             "mean over independent rows. A summed loss, class weights, ignored labels, Dice, "
             "mixup, triplets, in-batch negatives and batch norm give another gradient than on one "
             f"machine. For these, {to_divide_passes.format(len(self.shapes))}, so that machines "
-            "take whole batches, or leave the option out."
+            "take whole batches; a step then has more rows. Or leave the option out."
         )
 
     # A rank's pieces ---------------------------------------------------------------------------

@@ -209,7 +209,7 @@ class SlowMachines:
         current.speeds = [self._speed_of(node) for node in nodes]
         nbytes = max(sum(self._heard[rank]["bytes"] for rank in node) for node in nodes)
         arithmetic = max(message["arithmetic"] for message in self._heard.values())
-        whole = [[self._heard[rank].get("whole_seconds") for rank in node] for node in nodes]
+        whole = [[self._heard[rank].get("whole_seconds", 0) for rank in node] for node in nodes]
         waiting = [min(self._heard[rank]["waiting"] for rank in node) for node in nodes]
         self._heard.clear()
         is_known = all(one.samples is not None for one in current.speeds)
@@ -226,7 +226,7 @@ class SlowMachines:
                 self._warn("slow machine", f"{imbalance.verdict(names)} {remedy}")
         if len(nodes) == 1:
             return
-        alone = min(map(max, whole)) if all(map(all, whole)) else None
+        alone = min(max(node) for node in whole) if all(map(all, whole)) else None
         gain = alone / slowest.compute_seconds if alone else imbalance.achieved
         self._judge_link(slowest, gain, waiting[imbalance.slowest], nbytes, arithmetic)
         if alone and not (is_slower or self._link_is_suspect):

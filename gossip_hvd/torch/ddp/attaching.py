@@ -238,7 +238,7 @@ class Attached(TorchGossip):
         differed = len(current.cluster.nodes) > 1 and not self.method.needs.replicated
         if is_own_loop and differed and not self._has_merged:
             screen.warn_on_each_machine(
-                "Warning: average_parameters merges only the model. If the loop keeps a moving "
+                "average_parameters merges only the model. If the loop keeps a moving "
                 "average of the weights, that differs a little between the machines: take the "
                 "files of one machine."
             )

@@ -252,7 +252,7 @@ class SameBatchData:
         text = self._same_batch.describe()
         division = self._same_batch.division
         if division.divides_passes and len(division.shapes) > 1:
-            text += " training_step and hooks see only this machine's."
+            text += " training_step and hooks see only this machine's, with other batch indices."
             screen.warn_on_each_machine(_warning_of_hooks(trainer))
         screen.tell_at_start("batch", f"{text} {describe_remaining(trainer)}")
 
