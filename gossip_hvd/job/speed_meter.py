@@ -103,7 +103,8 @@ class SpeedMeter:
             [one.seconds(division.parts[machine]) for machine, one in times.items()]
             for division in (present, best, equal)
         )
-        if max(if_equal) < min(max(before), (1 + WORTHWHILE) * max(after)):
+        has_all = len(times) == len(present.shapes)
+        if has_all and max(if_equal) < min(max(before), (1 + WORTHWHILE) * max(after)):
             return equal
         saved = max(before) - max(after)
         # With a high fixed cost a right change saves little time, but it shortens the wait.

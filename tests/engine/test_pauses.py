@@ -21,7 +21,7 @@ def test_pauses_grow_with_a_wait_and_begin_anew_after_much_work(
 
     def polls():
         nonlocal now, used
-        for passed, work in ((0, 0), (0.0064, 0), (0.0256, 1e-4), (9, 0), (0, 2e-3), (0.0064, 0)):
+        for passed, work in ((0, 0), (0.0016, 0), (0.0064, 1e-4), (9, 0), (0, 2e-3), (0.0016, 0)):
             now, used = now + passed, used + work
             yield Facts("nothing")
 

@@ -52,7 +52,7 @@ def test_resnet_under_keras(tmp_path):
     out, accuracies = results_of(
         "keras_resnet50", 2, [*PRESETS, PRESETS[0]], tmp_path, "--epochs 2"
     )
-    assert min(accuracies) > 60, out
+    assert min(accuracies) > 35, f"guessing gives 10\n{out}"
     assert out.count("epoch 2:") == len(PRESETS), "the last run has resumed"
     assert accuracies[-1] == accuracies[0]
 

@@ -111,7 +111,7 @@ def test_a_pair_whose_gauges_differ_is_repeated_and_kept():
     assert f"| {LORA_ALONE} | 610 |  | 1.000 |" in table
     assert f"| {LORA_OURS} | 310 | **1.97** (1.97) |" in table
     assert f"| {LORA_UNEQUAL} | 750 | **1.20** (1.20) |" in table
-    assert "3.00" not in table
+    assert "**3.00**" not in table
 
 
 def test_ddp_on_the_slow_link_is_extrapolated_and_marked():
