@@ -57,6 +57,8 @@ QUIET = {
     "HOROVOD_CYCLE_TIME": "5",
     "TF_CPP_MIN_LOG_LEVEL": "3",
     "TF_ENABLE_ONEDNN_OPTS": "1",
+    # On one core TensorFlow would have one thread, which a test that holds up backward occupies.
+    "TF_NUM_INTEROP_THREADS": "2",
     "GOSSIP_HVD_STALL_TIMEOUT": "120",
     "GOSSIP_TESTS_HIDDEN": " ".join(HIDDEN),
     # Some containers set this to 1. Then `print` writes a line in parts, and ranks' lines mix.
