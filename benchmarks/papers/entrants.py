@@ -1,4 +1,4 @@
-"""The settings of the comparison, which were fixed before its first run."""
+"""The settings of the comparison, which are fixed before its runs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ARRAYS = "inputs", "labels", "test_inputs", "test_labels"
 SEEDS = 1, 2, 3
 """The seed 0 is for trials."""
 
-RANKS, BATCH, EPOCHS, LEARNING_RATE = 8, 32, 5, 0.1
+RANKS, BATCH, EPOCHS, LEARNING_RATE = 8, 32, 3, 0.1
 MEGABITS = 20
 
 TOLERANCE = 0.003
