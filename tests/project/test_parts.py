@@ -24,7 +24,8 @@ def test_a_part_has_evenly_spread_rows_and_every_function_without_a_time():
 def test_ci_runs_both_parts_and_they_have_every_test_once():
     main, rest = (parts.choose(part, IS_SLOW, DURATIONS) for part in ("main", "rest"))
     assert sorted([*main, *rest]) == sorted(IS_SLOW)
-    targets = (ROOT / ".ci" / "run").read_text().splitlines()[-1].split()
+    lines = (ROOT / ".ci" / "run").read_text().splitlines()
+    targets = next(line for line in lines if line.startswith("make ")).split()
     assert {"test", "test-rest"} <= set(targets)
 
 
