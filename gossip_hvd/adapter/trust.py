@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from gossip_hvd.engine.backward import DECAY, rounded_scale
+
 RARE = 100
 """Regular steps after which one that is not regular is taken for an exception."""
 
@@ -30,6 +32,12 @@ class Trust:
         if isinstance(saved, list) and [*map(type, saved)] == [float] * 4:
             return cls(*saved)
         return cls()
+
+    def count_regular_step(self, norm: float, scale: float) -> None:
+        """Count a regular step, whose gradients had this norm before they were scaled."""
+        self.norm = max(DECAY * self.norm, scale * norm)
+        self.scale = rounded_scale(scale)
+        self.regular += 1
 
     def broken(self) -> bool:
         """Count a step that is not regular; returns whether it had been predicted."""

@@ -16,7 +16,7 @@ from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.trust import Trust
 from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.engine.backward import DECAY, SPIKE, rounded_scale, why_it_blocks
+from gossip_hvd.engine.backward import SPIKE, why_it_blocks
 from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.methods.plan import BACKWARD, GRADIENTS, WEIGHTS
 
@@ -138,9 +138,7 @@ class BucketSource:
             trust.overflowed()
             return
         scale = clipnorm / norm if clipnorm and norm > clipnorm else 1.0
-        trust.norm = max(DECAY * trust.norm, scale * norm)
-        trust.scale = rounded_scale(scale)
-        trust.regular += 1
+        trust.count_regular_step(norm, scale)
 
     def end(self, blocked_by: str) -> None:
         """End the backward pass; the argument is why it has sent nothing early, or empty."""

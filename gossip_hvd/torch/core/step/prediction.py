@@ -26,7 +26,7 @@ from gossip_hvd.adapter.trust import Trust
 from gossip_hvd.buffer.device import Event, joined
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.engine.backward import DECAY, SPIKE, rounded_scale
+from gossip_hvd.engine.backward import SPIKE
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, flat
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
@@ -245,8 +245,7 @@ class Predictions(ReadyGradients):
                 "backward and step"
             )
         else:
-            trust.norm = max(DECAY * trust.norm, scale * math.sqrt(self._square))
-            trust.scale, trust.regular = rounded_scale(scale), trust.regular + 1
+            trust.count_regular_step(math.sqrt(self._square), scale)
             if trust.regular > trust.needed:
                 self._irregularity = ""
 
