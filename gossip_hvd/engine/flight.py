@@ -31,7 +31,7 @@ from gossip_hvd.engine.flight_state import FlightState
 from gossip_hvd.engine.gather import DeviceGather, Gather, gather_for
 from gossip_hvd.engine.gradient_copy import GradientCopy
 from gossip_hvd.engine.spec import RoundSpec
-from gossip_hvd.engine.stage import Final, StageRun
+from gossip_hvd.engine.stage import SMALL_ROUND, Final, StageRun
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.exchange import Message
@@ -45,11 +45,8 @@ VERBS = {
     "request": "waits for the request of",
 }
 
-SMALL_ROUND = 1 << 20
-"""Bytes, sent and received, that the sockets hold between two polls however far apart these are."""
-
 RELAXED_PAUSE = 4e-3
-"""Seconds between two polls of such a round, if nobody waits for it before the next step."""
+"""Seconds between two polls of a small round, if nobody waits for it before the next step."""
 
 _pinned_wires: dict[int, Wire] = {}
 """Keeps alive the wires of rounds that have started during backward. If an optimizer is deleted

@@ -35,6 +35,10 @@ from gossip_hvd.methods.plan import SHARED_SLOTS, Stage
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 from gossip_hvd.transport.messages import Expected
 
+SMALL_ROUND = 1 << 20
+"""Bytes, sent and received, that the sockets hold between two polls however far apart these are.
+So few are not sent peer after peer: waiting for a late peer costs more than the order gains."""
+
 Final = Iterator[ChunkState]
 """Does some work, and yields each chunk as soon as the stage will not change it any more."""
 
@@ -110,7 +114,7 @@ class StageRun:
             [message.peer for message in coming],
             [message.peer for message in going],
             purpose=(spec.plan.number, stage.rule),
-            ordered=spec.predicted,
+            ordered=spec.predicted and self.nbytes > SMALL_ROUND,
             fusible=(coming, going) if stage.sparse else ((), ()),  # Its chunks come all at once.
             # Backward finishes the shards one after the other, so the ranks take turns.
             sharers=1 if spec.rules.starts_in_backward else ctx.uplink_ranks,
