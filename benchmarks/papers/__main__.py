@@ -27,8 +27,11 @@ from benchmarks.testbed import Testbed, exit_on_sigterm, refusal
 from gossip_hvd.analysis.simulation.problems.fashion import fashion_samples
 from tools.tables import outdated
 
-BURST = 8_000
-"""The bytes that an idle link lets pass at once; far fewer than the model has."""
+MTU = 9_000
+"""Jumbo frames, as on many clusters. Emulating a link takes processor time for every packet."""
+
+BURST = 10_000
+"""The bytes that an idle link lets pass at once: one packet, and far fewer than the model has."""
 
 
 def save_samples() -> None:
@@ -46,7 +49,8 @@ def launch(names: list[str], file: Path, settings: dict[str, Any]) -> None:
     task = {"names": names, "file": f"{file}", **settings, "about": about("papers")}
     program = [sys.executable, "-m", "benchmarks.papers.program", json.dumps(task)]
     rate = f"{settings['megabits']}mbit"
-    with Testbed(entrant.hosts, rate, name="papers", network=62, burst=BURST) as bed:
+    link: dict[str, Any] = {"burst": BURST, "mtu": MTU, "congestion": "cubic"}
+    with Testbed(entrant.hosts, rate, name="papers", network=62, **link) as bed:
         command = [*horovodrun(bed, RANKS // entrant.hosts), *program]
         bed.run(command, env=environment_of(contender, bed), cwd=ROOT, check=True)
 

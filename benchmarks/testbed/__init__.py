@@ -128,6 +128,7 @@ class Testbed:
         congestion_locked: whether programs may not choose another, as without root on most hosts.
         sites: None for a flat network.
         burst: the bytes that an idle link lets pass at once, whatever its rate.
+        mtu: the bytes of the largest packet on a host's link.
     """
 
     __test__ = False
@@ -145,8 +146,9 @@ class Testbed:
         congestion_locked: bool = False,
         sites: Sites | None = None,
         burst: int = BURST,
+        mtu: int = 1500,
     ) -> None:
-        self._burst = burst
+        self._burst, self._mtu = burst, mtu
         if sites:
             if hosts not in (None, sum(sites.sizes)):
                 raise TestbedError(f"{hosts} hosts, but the sites have {sum(sites.sizes)}.")
@@ -438,7 +440,8 @@ class Testbed:
         _ip("-n", host, "addr", "add", f"{self.address(host)}/24", "dev", LINK)
         for space, link in ((host, "lo"), (host, LINK), (switch, port)):
             _ip("-n", space, "link", "set", link, "up")
-        _ip("-n", switch, "link", "set", port, "master", bridge)
+        _ip("-n", host, "link", "set", LINK, "mtu", f"{self._mtu}")
+        _ip("-n", switch, "link", "set", port, "mtu", f"{self._mtu}", "master", bridge)
         if self._rate:
             _shape(host, LINK, self._rate, self._burst)
             _shape(switch, port, self._rate, self._burst)
