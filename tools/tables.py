@@ -154,7 +154,8 @@ def filled(text: str, tables: Tables = TABLES) -> str:
 
 def outdated(tables: Tables = TABLES) -> dict[Path, str]:
     """The pages whose tables differ from the code, each with its right text."""
-    pages = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
+    patterns = "README.md", "benchmarks/README.md", "docs/**/*.md"
+    pages = [page for pattern in patterns for page in sorted(ROOT.glob(pattern))]
     texts = {page: page.read_text(encoding="utf-8") for page in pages}
     return {page: new for page, text in texts.items() if (new := filled(text, tables)) != text}
 

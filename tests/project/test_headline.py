@@ -31,7 +31,8 @@ from tools.tables import outdated
 def test_the_pages_show_the_saved_runs_of_clean_commits():
     assert not outdated(report.TABLES), "run: make results ARGS=--only"
     assert "<!-- table: headline -->" in (ROOT / "README.md").read_text()
-    for name in ("fine_tuning", "short_fine_tuning", "from_scratch"):
+    assert "<!-- table: short_fine_tuning -->" in (ROOT / "benchmarks" / "README.md").read_text()
+    for name in ("fine_tuning", "from_scratch"):
         assert f"<!-- table: {name} -->" in (ROOT / "docs" / "results.md").read_text()
     for saved in (*read_runs(report.RUNS), load("headline/footprint")):
         assert len(saved["about"]["commit"]) == 12

@@ -15,7 +15,7 @@ ROWS = all_rows()
 
 
 def test_the_page_shows_the_saved_figures():
-    assert (ROOT / "docs" / "results.md").read_text().count("<!-- table: rough -->") == 1
+    assert (ROOT / "benchmarks" / "README.md").read_text().count("<!-- table: rough -->") == 1
     assert not tables.outdated(report.TABLES)
     assert report.load().keys() <= {row.key for row in ROWS}
 
