@@ -1,4 +1,4 @@
-"""Measures the times in docs/results.md, except the headline's, and writes all tables and plots.
+"""Measures the step times and other costs in docs/results.md, and writes all tables and plots.
 
     python -m benchmarks.figures                 # about an hour on two idle cores; root, 16 GB
     python -m benchmarks.figures --only sites    # one part again
@@ -19,6 +19,7 @@ from benchmarks.figures import plots
 from benchmarks.figures.parts import PARTS
 from benchmarks.figures.tables import TABLES
 from benchmarks.headline import report as headline
+from benchmarks.papers import report as papers
 from benchmarks.race.saving import ROOT, about
 from benchmarks.testbed import exit_on_sigterm, refusal
 from tools.tables import outdated
@@ -55,7 +56,8 @@ def main() -> str | None:
         return f"figures: no page was written. Measure again with --only {' '.join(failed)}"
     plots.draw()
     headline.plot()
-    for page, text in outdated(TABLES | headline.TABLES).items():
+    papers.plot()
+    for page, text in outdated(TABLES | headline.TABLES | papers.TABLES).items():
         page.write_text(text, encoding="utf-8")
         print(f"{page.relative_to(ROOT)}: rewritten")
     print(f"figures: {len(names)} parts in {(time.monotonic() - began) / 60:.0f} minutes")

@@ -51,6 +51,12 @@ class Curve:
         own, theirs = self.seconds_to(target), baseline.seconds_to(target)
         return (f"{own:.0f}", f"{theirs / own:.2f}") if own and theirs else ("not reached", "")
 
+    def speed_ups_by_seed(self, baseline: Curve) -> str:
+        """Return each run's speed-up to the target of the baseline's run with the same seed."""
+        theirs = {run["seed"]: Curve([run], run["entrant"]) for run in baseline.runs}
+        pairs = [(Curve([run], run["entrant"]), theirs[run["seed"]]) for run in self.runs]
+        return ", ".join(own.against(other)[1] or "never" for own, other in pairs)
+
 
 def table(runs: Sequence[Run]) -> str:
     """Return a row for each entrant that has runs."""
@@ -60,11 +66,11 @@ def table(runs: Sequence[Run]) -> str:
     for name, curve in curves.items():
         baseline = curves.get(ENTRANTS[name].baseline or name)
         compared = curve.against(baseline) if baseline else ("", "")
+        by_seed = curve.speed_ups_by_seed(baseline) if baseline and baseline is not curve else ""
         title = f"**{name}**" if baseline is curve else name
-        rows.append(
-            [title, curve.final("accuracy", 100, 2), curve.final("seconds", 1, 0), *compared]
-        )
-    head = ["", "final accuracy, %", "whole run, s", "to the target, s", "speed-up to the target"]
+        finals = curve.final("accuracy", 100, 2), curve.final("seconds", 1, 0)
+        rows.append([title, *finals, *compared, by_seed])
+    head = ["", "final accuracy, %", "whole run, s", "to the target, s", "speed-up", "by seed"]
     return markdown(head, rows)
 
 
