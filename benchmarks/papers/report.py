@@ -79,13 +79,14 @@ def sentence() -> str:
     runs = read_runs()
     ours, theirs = Curve(runs, "Crossover-SGD"), Curve(runs, "Horovod")
     _, speed_up = ours.against(theirs)
+    _, in_16_bits = Curve(runs, "Crossover-SGD, fp16").against(Curve(runs, "Horovod, fp16"))
     near = f"within {100 * TOLERANCE:g} points of Horovod's final accuracy"
-    verdict = f"gets {near} **{speed_up} times as soon as Horovod**"
+    verdicts = [f"{one} times as soon" if one else "never" for one in (speed_up, in_16_bits)]
     return (
         f"With a small ResNet on {RANKS} simulated hosts at {runs[0]['megabits']} Mbit/s, "
-        f"Crossover-SGD {verdict if speed_up else f'does not get {near}'}, and ends at "
-        f"{100 * ours.accuracy[-1]:.1f} % against {100 * theirs.accuracy[-1]:.1f} % "
-        "([all methods](docs/results.md#the-papers-methods-against-horovod)).\n"
+        f"Crossover-SGD gets {near} of {100 * theirs.accuracy[-1]:.1f} % **{verdicts[0]}** if "
+        f"both send float32, and {verdicts[1]} in 16 bits, in the mean of {len(ours.runs)} seeds "
+        "([all methods and seeds](docs/results.md#the-papers-methods-against-horovod)).\n"
     )
 
 
