@@ -67,6 +67,18 @@ def test_broken_flow_control_exceeds_the_factor(name, where, what, broken, monke
     assert job.step_seconds() / job.bound > factor
 
 
+@pytest.mark.parametrize(("nbytes", "in_turn"), [(320_000, False), (640_000, True)])
+def test_only_the_peers_of_a_large_round_take_the_link_in_turn(nbytes, in_turn, monkeypatch):
+    def note_position(self, queue, *arguments, **options):
+        positions.add(queue.position)
+        return try_reserve(self, queue, *arguments, **options)
+
+    positions, try_reserve = set(), traffic.Traffic.try_reserve
+    monkeypatch.setattr(traffic.Traffic, "try_reserve", note_position)
+    replace(FOUR, nbytes=nbytes, compute=0.02).step_seconds()
+    assert (max(positions) > 0) == in_turn
+
+
 def test_a_seed_repeats_its_times():
     job = replace(FOUR, nbytes=500_000, compute=0.02)
     assert job.step_seconds(1) == job.step_seconds(1) != job.step_seconds(2)
