@@ -103,6 +103,24 @@ def test_a_model_of_one_bucket_is_not_predicted(rank: Rank) -> None:
 
 
 @on_ranks([Job(2)])
+def test_pointwise_convolutions_overlap_on_channels_last_images(rank: Rank) -> None:
+    class Pointwise(torch.nn.Conv2d):
+        def forward(self, images):
+            return super().forward(images).square().mean()
+
+    def train(**options):
+        torch.manual_seed(0)
+        model = Pointwise(256, 256, 1)
+        model.batch = [torch.randn(16, 4, 4, 256).permute(0, 3, 1, 2) + hvd.rank()]
+        optimizer = distributed(model, torch.optim.SGD(model.parameters(), 0.01, 0.9), **options)
+        return [step(model, optimizer) for _ in range(4)][-1], model.weight
+
+    has_overlapped, weight = train()
+    assert has_overlapped
+    assert torch.equal(weight, train(timing="blocking")[1])
+
+
+@on_ranks([Job(2)])
 def test_most_of_half_a_megabyte_leaves_before_backward_ends(rank: Rank) -> None:
     def count_unsent(_):
         early = optimizer.gossip.engine.rounds.early

@@ -103,6 +103,16 @@ class _Form(NamedTuple):
             stride = torch.empty(tensor.shape, device="meta").stride()
         return cls(tensor.shape, stride, tensor.dtype)
 
+    def has_order_of(self, tensor: torch.Tensor) -> bool:
+        """Whether a tensor has this form, apart from the strides of dimensions of length 1.
+
+        These address nothing, and a 1 × 1 convolution's gradient takes them from its input.
+        """
+        if (tensor.shape, tensor.dtype) != (self.shape, self.dtype):
+            return False
+        dimensions = zip(self.shape, self.stride, tensor.stride(), strict=True)
+        return all(length == 1 or own == other for length, own, other in dimensions)
+
     def staging(self, device: torch.device, beside: torch.device) -> torch.Tensor:
         """Memory of this form; pinned on the host beside a GPU, which then copies faster."""
         return torch.empty_strided(
@@ -226,7 +236,7 @@ class TorchMemory(FieldMemory):
             i
             for i, t in zip(fields, tensors, strict=True)
             if t.layout is not torch.strided
-            or (t.shape, t.stride(), t.dtype) != forms[i]
+            or not ((t.shape, t.stride(), t.dtype) == forms[i] or forms[i].has_order_of(t))
             or t.device != device
             or t.is_conj()
             or t.is_neg()
