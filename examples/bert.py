@@ -114,12 +114,14 @@ def main() -> None:
     model = BertForPreTraining(BertConfig(**sizes, intermediate_size=4 * sizes["hidden_size"]))
     model.to("cuda" if has_gpu else "cpu")
     warm_up = max(1, args.steps // 80)
-    gossip = method_options(args.method, args.period, warm_up)
+    gossip = {**method_options(args.method, args.period, warm_up), "weight_copies": ()}
     optimizer = LAMB(model.parameters(), {"lr": args.rate})
     optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **gossip)
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     found = hvd.restore(args.output, model=model, optimizer=optimizer)
     done = found.extra if found else {"step": 0, "seconds": 0.0}
+    if found and hvd.rank() == 0:
+        print(f"Resuming {args.output} after {done['step']} steps.", flush=True)
 
     began = time.monotonic() - done["seconds"]
     for step in range(done["step"] + 1, args.steps + 1):

@@ -140,6 +140,8 @@ def main() -> None:
 
     args.output.mkdir(parents=True, exist_ok=True)
     clock = Clock(args.output / "seconds.txt")
+    if clock.seconds and hvd.rank() == 0:
+        print(f"Resuming {args.output}.", flush=True)
     callbacks = [
         hvd.callbacks.BroadcastGlobalVariablesCallback(0),
         hvd.callbacks.MetricAverageCallback(),

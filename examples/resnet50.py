@@ -120,6 +120,8 @@ def main() -> None:
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     found = hvd.restore(args.output, model=model, optimizer=optimizer)
     done = {"epoch": -1, "seconds": 0.0} | (found.extra if found else {})
+    if found and hvd.rank() == 0:
+        print(f"Resuming {args.output} after {done['epoch'] + 1} epochs.", flush=True)
 
     epochs = epochs_of(train, args, done["epoch"] + 1)
     for epoch in range(done["epoch"] + 1, args.epochs):

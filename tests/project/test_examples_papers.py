@@ -27,6 +27,7 @@ def results_of(program, ranks, runs, folder, common):
     done = launch(EXAMPLES / "repeat.py", ranks, program, *lines, environ=environ, limit=180)
     assert (done.code, done.left) == (0, ()), done.text
     assert done.out.count("the authors report") == len(runs), done.text
+    assert "could not find out whether" not in done.text
     return done.out, [*map(float, re.findall(r"model, (?:top-1|test loss) ([\d.]+)", done.out))]
 
 
@@ -43,6 +44,7 @@ def test_resnet_under_pytorch(tmp_path):
     out, accuracies = results_of("resnet50", 4, runs, tmp_path, "--epochs 2 --pixels 16")
     assert min(accuracies) > 40, out
     assert out.count("epoch 2:") == len(runs) - 1, "the last run has resumed"
+    assert out.count("Resuming") == 1
     assert accuracies[-1] == accuracies[3]
 
 
@@ -54,6 +56,7 @@ def test_resnet_under_keras(tmp_path):
     )
     assert min(accuracies) > 35, f"guessing gives 10\n{out}"
     assert out.count("epoch 2:") == len(PRESETS), "the last run has resumed"
+    assert out.count("Resuming") == 1
     assert accuracies[-1] == accuracies[0]
 
 
