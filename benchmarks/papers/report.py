@@ -81,11 +81,13 @@ def sentence() -> str:
     _, speed_up = ours.against(theirs)
     _, in_16_bits = Curve(runs, "Crossover-SGD, fp16").against(Curve(runs, "Horovod, fp16"))
     near = f"within {100 * TOLERANCE:g} points of Horovod's final accuracy"
+    missed = ours.speed_ups_by_seed(theirs).count("never") or "none"
     verdicts = [f"{one} times as soon" if one else "never" for one in (speed_up, in_16_bits)]
     return (
         f"With a small ResNet on {RANKS} simulated hosts at {runs[0]['megabits']} Mbit/s, "
         f"Crossover-SGD gets {near} of {100 * theirs.accuracy[-1]:.1f} % **{verdicts[0]}** if "
-        f"both send float32, and {verdicts[1]} in 16 bits, in the mean of {len(ours.runs)} seeds "
+        f"both send float32, and {verdicts[1]} in 16 bits, on the mean curve of "
+        f"{len(ours.runs)} seeds; in float32, {missed} of them never got there "
         "([all methods and seeds](docs/results.md#the-papers-methods-against-horovod)).\n"
     )
 
@@ -104,7 +106,8 @@ def plot() -> None:
         axes.axhline(final - 100 * TOLERANCE, color="grey", linestyle=":", label="target")
         axes.set(xlabel="seconds", ylabel="test accuracy, %", ylim=(final - 9, final + 1))
         axes.set_xlim(left=0)
-        axes.set_title(f"ResNet-8 on Fashion-MNIST, {RANKS} hosts at {runs[0]['megabits']} Mbit/s")
+        hosts = f"{RANKS} hosts at {runs[0]['megabits']} Mbit/s"
+        axes.set_title(f"ResNet-8 on Fashion-MNIST, {hosts}, float32")
         axes.legend(frameon=False, fontsize=10, loc="lower right")
 
 
