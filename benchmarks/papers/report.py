@@ -78,16 +78,16 @@ def sentence() -> str:
     """Return README's sentence."""
     runs = read_runs()
     ours, theirs = Curve(runs, "Crossover-SGD"), Curve(runs, "Horovod")
-    _, speed_up = ours.against(theirs)
-    _, in_16_bits = Curve(runs, "Crossover-SGD, fp16").against(Curve(runs, "Horovod, fp16"))
+    pairs = (ours, theirs), (Curve(runs, "Crossover-SGD, fp16"), Curve(runs, "Horovod, fp16"))
+    speed_ups = [own.against(baseline)[1] for own, baseline in pairs]
+    missed = [own.speed_ups_by_seed(baseline).count("never") for own, baseline in pairs]
+    verdicts = [f"{one} times as soon" if one else "never" for one in speed_ups]
     near = f"within {100 * TOLERANCE:g} points of Horovod's final accuracy"
-    missed = ours.speed_ups_by_seed(theirs).count("never") or "none"
-    verdicts = [f"{one} times as soon" if one else "never" for one in (speed_up, in_16_bits)]
     return (
         f"With a small ResNet on {RANKS} simulated hosts at {runs[0]['megabits']} Mbit/s, "
         f"Crossover-SGD gets {near} of {100 * theirs.accuracy[-1]:.1f} % **{verdicts[0]}** if "
-        f"both send float32, and {verdicts[1]} in 16 bits, on the mean curve of "
-        f"{len(ours.runs)} seeds; in float32, {missed} of them never got there "
+        f"both send float32, and {verdicts[1]} in 16 bits, on the mean curve of {len(ours.runs)} "
+        f"seeds, of which {missed[0]} never got there in float32, and {missed[1]} in 16 bits "
         "([all methods and seeds](docs/results.md#the-papers-methods-against-horovod)).\n"
     )
 
