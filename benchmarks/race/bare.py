@@ -13,7 +13,7 @@ import torch
 
 from benchmarks.race.streams import Streams
 from gossip_hvd.buffer.mixing import combine_predicted
-from gossip_hvd.torch.core.step.predicted_step import Inputs, PredictedStep
+from gossip_hvd.torch.core.step.predicted_step import PredictedStep, Run, Trained
 
 
 class BareGossip:
@@ -34,9 +34,8 @@ class BareGossip:
 
     def _send(self, parameter: Any) -> list[Future[None]]:
         sent, received = self._buffers[parameter]
-        state = {name: one.view(-1) for name, one in self._optimizer.state[parameter].items()}
-        inputs = Inputs(parameter.data.view(-1), parameter.grad.view(-1), state, self._group)
-        self._step.write([(inputs, (0, len(sent), 0))], 1.0, sent)
+        trained = Trained(parameter.data, self._optimizer.state[parameter], self._group)
+        self._step.write([Run({0: (0, len(sent), 0)}, [trained])], {0: parameter.grad}, 1.0, sent)
         return self._streams.start(sent.numpy().data.cast("B"), received.numpy().data.cast("B"))
 
     def step(self) -> None:

@@ -1,5 +1,5 @@
 /* PyTorch's SGD and Adam for float32 on the CPU, rounded as its own kernels round. They write the
-   new weights to `out`, and change nothing else. See torch/core/step/predicted_step.py. */
+   new weights to `results`, and change nothing else. See torch/core/step/predicted_step.py. */
 
 #define fmaf __builtin_fmaf
 
@@ -12,57 +12,62 @@ int gossip_usable(void) { return __builtin_cpu_supports("avx2") && __builtin_cpu
 int gossip_usable(void) { return 1; }
 #endif
 
-/* `n` values of one parameter and of its state, from index `first` on; their result goes to `out`.
-   `m` is the momentum, `v` Adam's second moment and `largest` AMSGrad's; each may be null. */
+/* `n` values of one parameter and of its state, from index `first` on; their result begins at index
+   `at`. `m` is the momentum, `v` Adam's second moment and `largest` AMSGrad's; each may be null. */
 typedef struct {
-    long n, first;
-    float *out;
-    const float *x, *gradient, *m, *v, *largest;
+    long n, first, at;
+    const float *x, *m, *v, *largest;
 } Piece;
+
+/* The pieces are the same in every step, while the gradient of each piece is a new tensor. */
+#define BUCKET long count, const Piece *pieces, const float *const *gradients, float *results
 
 /* Each operation is a loop over a block that stays in the cache, so memory is read once. */
 enum { BLOCK = 256, LANES = 16 };
-#define BLOCKS                                                                   \
-    for (Piece p; count-- && (p = *pieces++, 1);)                                \
-        for (long size; (size = p.n < BLOCK ? p.n : BLOCK);                      \
-             p.n -= size, p.first += size, p.out += size)
+#define BLOCKS                                                                    \
+    const float *gradient;                                                        \
+    float *out;                                                                   \
+    for (Piece p; count-- && (p = *pieces++, gradient = *gradients++, 1);)        \
+        for (long size; (out = results + p.at, size = p.n < BLOCK ? p.n : BLOCK); \
+             p.n -= size, p.first += size, p.at += size)
 #define EACH for (long i = p.first, j = 0; j < size; i++, j++)
 
-WITH_FMA void gossip_sgd(long count, const Piece *pieces, float scale, float decay, float momentum,
-                         float undamped, float nesterov, float lr) {
+WITH_FMA void gossip_sgd(BUCKET, float scale, float decay, float momentum, float undamped,
+                         float nesterov, float lr) {
     float g[BLOCK], b[BLOCK];
     BLOCKS {
-        EACH g[j] = p.gradient[i] * scale;
+        EACH g[j] = gradient[i] * scale;
         if (decay) EACH g[j] = fmaf(p.x[i], decay, g[j]);
         if (momentum && p.m) EACH b[j] = fmaf(g[j], undamped, p.m[i] * momentum);
         const float *d = momentum && p.m ? b : g;
-        if (nesterov) EACH p.out[j] = fmaf(fmaf(d[j], momentum, g[j]), -lr, p.x[i]);
-        else EACH p.out[j] = fmaf(d[j], -lr, p.x[i]);
+        if (nesterov) EACH out[j] = fmaf(fmaf(d[j], momentum, g[j]), -lr, p.x[i]);
+        else EACH out[j] = fmaf(d[j], -lr, p.x[i]);
     }
 }
 
-/* Adam's second moment. */
-WITH_FMA void gossip_variance(long count, const Piece *pieces, float scale, float decay,
-                              float beta2, float rest2, float amsgrad) {
+/* Adam's second moment, but not less than `least`. */
+WITH_FMA void gossip_variance(BUCKET, float scale, float decay, float beta2, float rest2,
+                              float amsgrad, float least) {
     float g[BLOCK];
     BLOCKS {
-        EACH g[j] = p.gradient[i] * scale;
+        EACH g[j] = gradient[i] * scale;
         if (decay) EACH g[j] = fmaf(p.x[i], decay, g[j]);
-        EACH p.out[j] = fmaf(rest2 * g[j], g[j], p.v[i] * beta2);
-        if (amsgrad) EACH p.out[j] = p.largest[i] > p.out[j] ? p.largest[i] : p.out[j];
+        EACH g[j] = fmaf(rest2 * g[j], g[j], p.v[i] * beta2);
+        if (amsgrad) EACH g[j] = p.largest[i] > g[j] ? p.largest[i] : g[j];
+        EACH out[j] = least > g[j] ? least : g[j];
     }
 }
 
 /* `out` holds the square root of the second moment, which MKL does not round as IEEE 754 does. */
-WITH_FMA void gossip_adam(long count, const Piece *pieces, float scale, float decay, float kept,
-                          float rest1, float bias2, float eps, float rate) {
+WITH_FMA void gossip_adam(BUCKET, float scale, float decay, float kept, float rest1, float bias2,
+                          float eps, float rate) {
     float g[BLOCK];
     BLOCKS {
-        EACH g[j] = p.gradient[i] * scale;
+        EACH g[j] = gradient[i] * scale;
         if (decay) EACH g[j] = fmaf(p.x[i], decay, g[j]);
         if (rest1 < 0.5f) EACH g[j] = fmaf(rest1, g[j] - p.m[i], p.m[i]);
         else EACH g[j] = fmaf(rest1 - 1, g[j] - p.m[i], g[j]);
-        EACH p.out[j] = p.x[i] * kept + -rate * g[j] / (p.out[j] / bias2 + eps);
+        EACH out[j] = p.x[i] * kept + -rate * g[j] / (out[j] / bias2 + eps);
     }
 }
 

@@ -7,7 +7,7 @@ import torch
 from torch.optim import SGD, Adam, AdamW
 
 from gossip_hvd.torch.core.step import predicted_step
-from gossip_hvd.torch.core.step.predicted_step import Inputs, PredictedStep, cloned
+from gossip_hvd.torch.core.step.predicted_step import PredictedStep, Trained, cloned, runs_of
 
 PLAIN = [
     (SGD, {}),
@@ -20,6 +20,7 @@ PLAIN = [
     (Adam, {"amsgrad": True, "betas": (0.9, 0.5)}),
     (AdamW, {"weight_decay": 0.1, "eps": 1e-3}),
     (AdamW, {"foreach": True}),
+    (AdamW, {"eps": 1e-20}),
 ]
 OTHERS = [(Adam, {"lr": torch.tensor(0.01)}), (AdamW, {"fused": True}), (SGD, {"fused": True})]
 
@@ -32,9 +33,11 @@ def predict_steps(kind, options, scale=1.0, dtype=torch.float32, size=2311):
     (group,) = optimizer.param_groups
     for number in range(5):
         gradient, out = torch.randn_like(weights) / 3**number, torch.empty(size, dtype=dtype)
-        inputs = Inputs(weights.detach(), gradient, dict(optimizer.state.get(weights, {})), group)
+        gradient[::7] *= 1e-19  # Their squares are subnormal.
+        gradient[::11] = 0
+        inputs = Trained(weights.detach(), dict(optimizer.state.get(weights, {})), group)
         before = cloned({"x": inputs.weights, "g": gradient, **inputs.state})
-        step.write([(inputs, (0, size, 0))], scale, out)
+        step.write(runs_of({0: (0, size, 0)}, {0: inputs}), {0: gradient}, scale, out)
         after = {"x": inputs.weights, "g": gradient, **inputs.state}
         torch.testing.assert_close(after, before, rtol=0, atol=0)
         weights.grad = gradient * scale

@@ -14,7 +14,8 @@ import math
 from array import array
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
-from functools import cache
+from dataclasses import dataclass
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -36,26 +37,41 @@ NUMBER = int, float
 BLOCK = 1 << 18
 """Values whose squares PyTorch may sum in float32; a longer sum would hide a common factor."""
 
+TINY, HIDES_TINY = 2.0**-126, 2.0**-37
+"""MKL takes up to forty times as long for the root of a number below the first, such as the second
+moment of an embedding's unused row. Adding that root to the second number changes no bit."""
+
 Place = tuple[int, int, int]
 """Some values of a parameter: the index of the first, their number, and their index in a bucket."""
 
+Gradients = Mapping[int, torch.Tensor]
+"""By field, a gradient that lies in memory as its parameter does."""
 
-class Inputs(NamedTuple):
-    """A parameter and all that its step reads; the tensors have one dtype, order and no gaps."""
+
+class Trained(NamedTuple):
+    """A parameter, its state and its group; the tensors have one dtype, order and no gaps."""
 
     weights: torch.Tensor
-    gradient: torch.Tensor
     state: dict[str, Any]
     group: Mapping[str, Any]
 
-    def sliced(self, first: int, count: int) -> Inputs:
-        """Return flat views of some of the values."""
+    def inputs(self, gradient: torch.Tensor, first: int, count: int) -> Inputs:
+        """Return flat views of some of the values, and of their gradient."""
         where = slice(first, first + count)
         state = {
             name: flat(value)[where] if is_elementwise(name, value) else value
             for name, value in self.state.items()
         }
-        return Inputs(flat(self.weights)[where], flat(self.gradient)[where], state, self.group)
+        return Inputs(flat(self.weights)[where], flat(gradient)[where], state, self.group)
+
+
+class Inputs(NamedTuple):
+    """Some values of a parameter, and all that their step reads."""
+
+    weights: torch.Tensor
+    gradient: torch.Tensor
+    state: dict[str, Any]
+    group: Mapping[str, Any]
 
     def copied(self, out: torch.Tensor | None = None) -> Inputs:
         """With own weights and state; the weights go to ``out`` if that is given."""
@@ -95,6 +111,48 @@ def is_elementwise(name: str, value: object) -> bool:
     return name != "step" and isinstance(value, torch.Tensor)
 
 
+@dataclass
+class Run:
+    """Parameters of a bucket with one group, kind of state and count of steps, and their places."""
+
+    places: dict[int, Place]
+    trained: list[Trained]
+
+    @cached_property
+    def table(self) -> bytes:
+        """A ``Piece`` of ``steps.c`` for each parameter."""
+        words = array("L")
+        for (first, count, at), (x, state, _) in zip(self.places.values(), self.trained, strict=True):
+            momentum = state.get("exp_avg", state.get("momentum_buffer"))
+            tensors = x, momentum, state.get("exp_avg_sq"), state.get("max_exp_avg_sq")
+            words.extend([count, first, at, *(0 if t is None else t.data_ptr() for t in tensors)])
+        return words.tobytes()
+
+    @cached_property
+    def _steps(self) -> list[Any]:
+        steps = [one.state.get("step", 0) for one in self.trained]
+        return [step.numpy() if getattr(step, "is_cpu", False) else step for step in steps]
+
+    def has_equal_steps(self) -> bool:
+        """Return whether the counts are still equal; a parameter without a gradient stays behind."""
+        return len({*map(float, self._steps)}) == 1
+
+
+def runs_of(places: Mapping[int, Place], trained: Mapping[int, Trained]) -> list[Run]:
+    """Divide the fields of a bucket into runs, each of which needs one call of a loop."""
+    runs: dict[Hashable, Run] = defaultdict(lambda: Run({}, []))
+    for field, place in places.items():
+        _, state, group = trained[field]
+        run = runs[id(group), _names_in(state), float(state.get("step", 0))]
+        run.places[field] = place
+        run.trained.append(trained[field])
+    return [*runs.values()]
+
+
+def _names_in(state: Mapping[str, Any]) -> frozenset[str]:
+    return frozenset([name for name, value in state.items() if value is not None])
+
+
 class PredictedStep:
     """The step of one class of optimizer: SGD, Adam or AdamW."""
 
@@ -102,24 +160,20 @@ class PredictedStep:
         self._kind, self._exact = kind, dict[Hashable, bool]()
 
     def write(
-        self, pieces: Sequence[tuple[Inputs, Place]], scale: float, out: torch.Tensor
+        self, runs: Sequence[Run], gradients: Gradients, scale: float, out: torch.Tensor
     ) -> None:
-        """Write ŷ of each piece to its place in a flat tensor on the host, whose rest is zero."""
-        alike: dict[Hashable, list[tuple[Inputs, Place]]] = defaultdict(list)
-        for piece in pieces:
-            _, _, state, group = piece[0]
-            alike[id(group), len(state), float(state.get("step", 0))].append(piece)
-        looped, others = [], []
-        for some in alike.values():
-            if self.is_compiled(some[0][0]):
-                looped.append(some)
+        """Write ŷ of each field to its place in a flat tensor on the host, whose rest is zero."""
+        looped, others = [], list[tuple[tuple[int, Place], Trained]]()
+        for run in runs:
+            if self.is_compiled(run.trained[0]):
+                looped.append(run)
             else:
-                others += some
-        if looped:
-            self._loop(looped, scale, out)
+                others += zip(run.places.items(), run.trained, strict=True)
+        self._loop(looped, gradients, scale, out)
         if others:
             copies = [
-                one.sliced(first, n).copied(out[at : at + n]) for one, (first, n, at) in others
+                one.inputs(gradients[i], first, count).copied(out[at : at + count])
+                for (i, (first, count, at)), one in others
             ]
             self.in_place(copies, scale)
 
@@ -140,20 +194,20 @@ class PredictedStep:
         with torch.no_grad():
             inspect.unwrap(self._kind.step)(twin)
 
-    def is_compiled(self, inputs: Inputs) -> bool:
-        """Whether the C loops give the optimizer's bits for these inputs."""
-        weights, _, state, group = inputs
+    def is_compiled(self, trained: Trained) -> bool:
+        """Whether the C loops give the optimizer's bits for this parameter."""
+        weights, state, group = trained
         if not weights.is_cpu or weights.dtype != torch.float32:
             return False
         # Schedules change numbers; which operations run depends only on which are zero.
         switches = [name for name, value in group.items() if isinstance(value, NUMBER) and value]
-        kept = [name for name, value in state.items() if value is not None]
-        key = *switches, *kept, *map(type, group.values()), *map(type, group.get("betas", ()))
+        kinds = map(type, [*group.values(), *group.get("betas", ())])
+        key = _names_in(state), *switches, *kinds
         if key not in self._exact:
-            self._exact[key] = all(self._trial(inputs, factor) for factor in FACTORS)
+            self._exact[key] = all(self._trial(trained, factor) for factor in FACTORS)
         return self._exact[key]
 
-    def _trial(self, like: Inputs, factor: float) -> bool:
+    def _trial(self, like: Trained, factor: float) -> bool:
         """Compare both ways on random values, with ``factor`` for each number that is not zero."""
         if _library() is None or not (like.state or self._kind is torch.optim.SGD):
             return False
@@ -173,56 +227,50 @@ class PredictedStep:
             state["step"] = state["step"] * 0 + 1
         numbers = (name for name in NUMBERS if like.group.get(name))
         group = {**like.group, **dict.fromkeys(numbers, factor), "betas": (factor, factor)}
-        inputs, out = Inputs(drawn() - 0.5, drawn() - 0.5, state, group), drawn()
-        self._loop([[(inputs, (0, TRIED, 0))]], 1.0, out)
-        self.in_place([copy := inputs.copied()], 1.0)
+        trained, gradient, out = Trained(drawn() - 0.5, state, group), drawn() - 0.5, drawn()
+        # The optimizer comes first: it raises if the state lacks a tensor that the loop would read.
+        self.in_place([copy := trained.inputs(gradient, 0, TRIED).copied()], 1.0)
+        self._loop([Run({0: (0, TRIED, 0)}, [trained])], {0: gradient}, 1.0, out)
         return torch.equal(copy.weights, out)
 
     def _loop(
-        self, runs: Sequence[Sequence[tuple[Inputs, Place]]], scale: float, out: torch.Tensor
+        self, runs: Sequence[Run], gradients: Gradients, scale: float, out: torch.Tensor
     ) -> None:
-        """Run the C loops; the pieces of a run have one parameter group and count of steps."""
+        """Run the C loops."""
         after_root = []
-        for pieces in runs:
-            _, _, state, group = pieces[0][0]
+        for run in runs:
+            _, state, group = run.trained[0]
+            addresses = _Addresses([*map(gradients.__getitem__, run.places)])
+            bucket = len(run.trained), run.table, addresses, out.data_ptr()
             lr, decay = group["lr"], group["weight_decay"]
             c = -scale if group.get("maximize") else scale
             if self._kind is torch.optim.SGD:
                 how = group["momentum"], 1 - group["dampening"], group["nesterov"], lr
-                _run("sgd", _table(pieces, out, ["momentum_buffer"]), c, decay, *how)
+                _library().gossip_sgd(*bucket, c, decay, *how)
                 continue
             kept, (beta1, beta2), step = 1.0, group["betas"], float(state["step"]) + 1
             if group.get("decoupled_weight_decay", self._kind is torch.optim.AdamW):
                 kept, decay = 1 - lr * decay, 0
-            moments = ["exp_avg", "exp_avg_sq", "max_exp_avg_sq"][: 3 if group["amsgrad"] else 2]
-            table = _table(pieces, out, moments)
-            _run("variance", table, c, decay, beta2, 1 - beta2, group["amsgrad"])
-            how = 1 - beta1, (1 - beta2**step) ** 0.5, group["eps"], lr / (1 - beta1**step)
-            after_root.append((table, c, decay, kept, *how))
+            bias2 = (1 - beta2**step) ** 0.5
+            least = TINY if group["eps"] * bias2 >= HIDES_TINY else 0
+            _library().gossip_variance(*bucket, c, decay, beta2, 1 - beta2, group["amsgrad"], least)
+            how = 1 - beta1, bias2, group["eps"], lr / (1 - beta1**step)
+            after_root.append((*bucket, c, decay, kept, *how))
         if after_root:
             out.sqrt_()
         for arguments in after_root:
-            _run("adam", *arguments)
+            _library().gossip_adam(*arguments)
 
 
-def _table(
-    pieces: Sequence[tuple[Inputs, Place]], out: torch.Tensor, moments: Sequence[str]
-) -> array[int]:
-    """Return a ``Piece`` of ``steps.c`` for each piece, with these entries of its state."""
-    start, unused, words = out.data_ptr(), [0] * (3 - len(moments)), []
-    for (x, g, state, _), (first, count, at) in pieces:
-        words += [count, first, start + 4 * at, x.data_ptr(), g.data_ptr()]
-        for name in moments:  # Only SGD may lack its state.
-            is_missing = name == "momentum_buffer" and state.get(name) is None
-            words.append(0 if is_missing else state[name].data_ptr())
-        words += unused
-    return array("L", words)
+class _Addresses:
+    """Passes tensors to C as an array of pointers, and keeps their memory alive meanwhile.
 
+    The loops run without the GIL, so the program may assign to a gradient's ``data``.
+    """
 
-def _run(name: str, table: array[int], *numbers: float) -> None:
-    address, words = table.buffer_info()
-    loop = getattr(_library(), f"gossip_{name}")
-    loop(ctypes.c_long(words // 8), ctypes.c_void_p(address), *map(ctypes.c_float, numbers))
+    def __init__(self, tensors: Sequence[torch.Tensor]) -> None:
+        self._storages = [*map(torch.Tensor.untyped_storage, tensors)]
+        self._as_parameter_ = array("L", map(torch.Tensor.data_ptr, tensors)).tobytes()
 
 
 def host_norms(gradients: Sequence[torch.Tensor]) -> list[float]:
@@ -234,9 +282,8 @@ def host_norms(gradients: Sequence[torch.Tensor]) -> list[float]:
     ]
     squares = array("d", sizes)
     if library:
-        tables = array("L", map(torch.Tensor.data_ptr, gradients)), array("L", sizes), squares
-        addresses = [ctypes.c_void_p(table.buffer_info()[0]) for table in tables]
-        library.gossip_squares(ctypes.c_long(len(sizes)), *addresses)
+        counts, (results, _) = array("L", sizes).tobytes(), squares.buffer_info()
+        library.gossip_squares(len(sizes), _Addresses(gradients), counts, results)
     rows = zip(gradients, sizes, squares, strict=True)
     return [math.sqrt(square if size else _square(g).item()) for g, size, square in rows]
 
@@ -254,6 +301,12 @@ def _square(gradient: torch.Tensor) -> torch.Tensor:
 
 
 @cache
-def _library() -> ctypes.CDLL | None:
+def _library() -> Any:
+    """Return the compiled loops; None if this machine cannot build or run them."""
     library = compiled.load(Path(compiled.__file__).with_name("steps.c"))
-    return library if library is not None and library.gossip_usable() else None
+    if library is None or not library.gossip_usable():
+        return None
+    arrays = [ctypes.c_long, *[ctypes.c_void_p] * 3]
+    for name, numbers in {"sgd": 6, "variance": 6, "adam": 7, "squares": 0}.items():
+        getattr(library, f"gossip_{name}").argtypes = arrays + [ctypes.c_float] * numbers
+    return library

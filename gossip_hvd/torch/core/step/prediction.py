@@ -16,9 +16,8 @@ from __future__ import annotations
 import logging
 import math
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import astuple, replace
-from typing import Any
 
 import torch
 
@@ -75,14 +74,13 @@ class Predictions(ReadyGradients):
         super().__init__(memory, parameters)
         self.trust, self._optimizer = Trust(), optimizer
         self._step = PredictedStep(optimizer.kind)
-        self._groups: dict[int, Mapping[str, Any]] = {}
         self._norms: dict[int, float] = {}
         self._measured: dict[int, float] = {}  # also those that are not accepted yet
-        self._inputs: dict[int, Inputs] = {}  # during backward, of the predictable fields
         self._tensors = StepInputs(optimizer, memory, parameters)
         self._probes: dict[int, Inputs] = {}
         self._scale: float | None = None
-        self._versions: list[tuple[weakref.ref[torch.Tensor], int]] = []
+        # The fields, gradients and versions that backward has left.
+        self._left: tuple[list[int], list[weakref.ref[torch.Tensor]], list[int]] = [], [], []
         self._used: tuple[weakref.ref[torch.Tensor], int] | None = None
         self._square, self._awaits_step = 0.0, False
         self._irregularity = ""  # of the last step that was not regular; empty for an overflow
@@ -112,8 +110,7 @@ class Predictions(ReadyGradients):
             self.trust.regular = 0
             self._irregularity = "backward adds to the gradients of the last step, as in a GAN"
         self._norms, self._square, self._awaits_step = {}, 0.0, False
-        groups = self._optimizer.groups
-        self._groups = {id(p): group for group in groups for p in group["params"]}
+        self._tensors.begin()
 
     def _adds_to_used(self) -> bool:
         """Whether gradients have not been cleared: a GAN's generator passes through its critic."""
@@ -129,7 +126,7 @@ class Predictions(ReadyGradients):
         if not (bucket := self._buckets[field]).has_inputs:
             bucket.has_inputs = True
             self._find_inputs(bucket.fields)
-        if field not in self._inputs:
+        if field not in self._tensors.found:
             self._refused[UNPREDICTABLE] += nbytes
             return False
         norm = self._norms[field] = self._measured[field]
@@ -141,26 +138,22 @@ class Predictions(ReadyGradients):
 
     def _find_inputs(self, fields: list[int]) -> None:
         """Look up all that the step of a bucket reads, and on the host measure its gradients."""
-        gradients = {}
-        for i, (weights, state) in self._tensors.of(fields).items():
-            group = self._groups.get(id(self._parameters[i]))
-            if group is not None and not group.get("differentiable"):
-                gradients[i] = self._gradients[i][0].data
-                self._inputs[i] = Inputs(weights, gradients[i], state, group)
+        fields = self._tensors.look_up(fields)
         if self._device is None:
-            self._measured.update(zip(gradients, host_norms([*gradients.values()]), strict=True))
+            norms = host_norms([*map(self._gradients.__getitem__, fields)])
+            self._measured.update(zip(fields, norms, strict=True))
 
     def read(self, chunk: Chunk, out: Bytes) -> None:
         """Write ŷ."""
         places, values = self._open(chunk, out)
-        pieces = [(self._inputs[i], place) for i, place in places.items()]
-        self._step.write(pieces, self.trust.scale, values)
+        runs = self._tensors.runs_in(chunk, places)
+        self._step.write(runs, self._gradients, self.trust.scale, values)
 
     def packed(self, chunks: Sequence[Chunk]) -> torch.Tensor:
         """Return ŷ of a batch on a GPU."""
         assert self._device is not None
         inputs = [
-            self._inputs[i].sliced(first, count)
+            self._tensors.found[i].inputs(self._gradients[i], first, count)
             for chunk in joined(chunks)
             for i, (first, count, _) in ChunkContent.of(self._memory.layout, chunk).places.items()
         ]
@@ -172,26 +165,24 @@ class Predictions(ReadyGradients):
 
     def _measure(self, fields: list[int]) -> Event:
         """Let the GPU compute the norms of these gradients."""
-        gradients = [self._gradients[i][0] for i in fields]
+        gradients = [self._gradients[i] for i in fields]
         return self._queue_norms(gradients).then(
             lambda norms: self._measured.update(zip(fields, norms.tolist(), strict=True))
         )
 
     def end(self, unsent_bytes: int) -> None:
         """Keep a few values, to see after the step whether it was regular."""
-        measured, groups = sorted(self._norms), self._groups
+        measured, found = sorted(self._norms), self._tensors.found
         spread = measured[:: max(1, len(measured) // PROBED)]
-        firsts = {id(groups[id(self._parameters[i])]): i for i in measured}
+        firsts = {id(found[i].group): i for i in measured}
         self._probes = {}
-        self._versions = [
-            (weakref.ref(g), v) for _, g, v in map(self._gradients.__getitem__, measured)
-        ]
+        self._left = [*self._gradients], [*map(weakref.ref, self._whole)], self._versions
         for i in self._in_turn(sorted({*spread, *firsts.values()})):
-            one = self._inputs[i].sliced(0, VALUES).copied()
+            one = found[i].inputs(self._gradients[i], 0, VALUES).copied()
             self._probes[i] = one._replace(gradient=one.gradient.clone(), group=cloned(one.group))
         self._awaits_step, self._scale = True, None
         super().end(unsent_bytes)
-        self._inputs = {}
+        self._tensors.end()
 
     def _in_turn(self, fields: list[int]) -> list[int]:
         """All of them, until the loop has proved regular; then other ones in each step."""
@@ -204,9 +195,9 @@ class Predictions(ReadyGradients):
     def before_step(self) -> None:
         """Find the number by which the program has multiplied the gradients, if there is one."""
         fields = sorted(self._norms)
-        if self._awaits_step and self.trust.scale == 1 and self._seem_unchanged(fields):
+        if self._awaits_step and self.trust.scale == 1 and self._seem_unchanged():
             fields = self._in_turn(fields)  # A change through ``.data`` leaves the versions.
-        gradients = [self._parameters[i].grad for i in fields]
+        gradients = self._present(fields)
         present = [g for g in gradients if g is not None and not g.is_sparse]
         if not (self._awaits_step and present and len(present) == len(fields)):
             return
@@ -220,12 +211,9 @@ class Predictions(ReadyGradients):
             # A fused optimizer divides by the loss scale itself.
             self._scale = scale / float(getattr(self._optimizer.itself, "grad_scale", None) or 1)
 
-    def _seem_unchanged(self, fields: list[int]) -> bool:
-        for i, (known, version) in zip(fields, self._versions, strict=True):
-            gradient = self._parameters[i].grad
-            if gradient is None or gradient is not known() or gradient._version != version:
-                return False
-        return True
+    def _seem_unchanged(self) -> bool:
+        fields, references, versions = self._left
+        return self._are_unchanged(fields, [reference() for reference in references], versions)
 
     def after_step(self) -> None:
         """Decide whether the next step is predicted."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from operator import attrgetter, is_
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -115,8 +116,9 @@ class ReadyGradients:
     def __init__(self, memory: TorchMemory, parameters: Sequence[torch.Tensor]) -> None:
         self._memory, self._parameters = memory, parameters
         self._fields = {id(p): i for i, p in enumerate(parameters)}
-        # This rank's part of each, the program's tensor, and its version.
-        self._gradients: dict[int, tuple[torch.Tensor, torch.Tensor, int]] = {}
+        self._gradients: dict[int, torch.Tensor] = {}  # this rank's part of each, by field
+        self._whole: list[torch.Tensor] = []  # the program's tensors, in the same order
+        self._versions: list[int] = []  # of those, when they were added
         self._buckets: dict[int, Bucket] = {}  # by field
         self._contents: dict[tuple[int, int], ChunkContent] = {}  # by the chunk's addresses
         self._nbytes = [field.nbytes for field in memory.layout.fields]
@@ -137,13 +139,13 @@ class ReadyGradients:
             i, gradient = self._fields.get(id(parameter)), parameter.grad
             if not (i is None or gradient is None or i in known or gradient.is_sparse):
                 new[i] = gradient
-        parts = memory.parts(new, [*new.values()])
-        misfits = memory.misfits(new, parts)
-        fields = []
-        for (i, gradient), part in zip(new.items(), parts, strict=True):
-            if i not in misfits:
-                known[i] = part, gradient, gradient._version
-                fields.append(i)
+        parts = dict(zip(new, memory.parts(new, [*new.values()]), strict=True))
+        for i in memory.misfits(parts, parts.values()):
+            del new[i], parts[i]
+        known.update(parts)
+        self._whole += new.values()
+        self._versions += map(attrgetter("_version"), new.values())
+        fields = [*new]
         self._buckets.update(dict.fromkeys(fields, Bucket(fields, averaged)))
         if self._device:
             self._events = self._events or GradientEvents(self._device, self._measure)
@@ -155,16 +157,24 @@ class ReadyGradients:
         if self._device:  # The program must neither change nor free what is still being read.
             self._device.streams.join()
             self._events = None
-        self.intact = not self._retried
-        for i, (_, gradient, version) in self._gradients.items():
-            if self._parameters[i].grad is not gradient or gradient._version != version:
-                self.intact = False
+        unchanged = self._are_unchanged(self._gradients, self._whole, self._versions)
+        self.intact = unchanged and not self._retried
         nbytes, refused = self._nbytes, self._refused
         if len(self._gradients) < len(nbytes):
             refused[NOT_READY] = sum(n for i, n in enumerate(nbytes) if i not in self._gradients)
         blocked = refused and 2 * max(refused.total(), unsent_bytes) > sum(nbytes)
         self.blocked_by = refused.most_common(1)[0][0] if blocked else ""
         self._gradients, self._buckets, self._retried, self._refused = {}, {}, False, Counter()
+        self._whole, self._versions = [], []
+
+    def _are_unchanged(self, fields: Iterable[int], known: list[Any], versions: list[int]) -> bool:
+        """Return whether these fields still have the known gradients, in these versions."""
+        same = all(map(is_, self._present(fields), known))
+        return same and [g._version for g in known if g is not None] == versions
+
+    def _present(self, fields: Iterable[int]) -> list[Any]:
+        """Return what the parameters of these fields have in ``grad`` now."""
+        return [*map(attrgetter("grad"), map(self._parameters.__getitem__, fields))]
 
     def before_step(self) -> None:
         """The optimizer is about to step."""
@@ -189,12 +199,12 @@ class ReadyGradients:
         """Copy the gradients of a chunk."""
         places, values = self._open(chunk, out)
         for i, (first, count, at) in places.items():
-            values[at : at + count] = flat(self._gradients[i][0])[first : first + count]
+            values[at : at + count] = flat(self._gradients[i])[first : first + count]
 
     def packed(self, chunks: Sequence[Chunk]) -> torch.Tensor:
         """See ``DeviceSource``."""
         assert self._device is not None
-        return self._device.scattered(chunks, lambda i: self._gradients[i][0]).pack()
+        return self._device.scattered(chunks, self._gradients.__getitem__).pack()
 
     def wait(self) -> None:
         """See ``DeviceSource``."""

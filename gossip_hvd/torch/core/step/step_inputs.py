@@ -7,16 +7,18 @@ compare their identities and addresses.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
 
+from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, whole
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
-from gossip_hvd.torch.core.step.predicted_step import is_elementwise
+from gossip_hvd.torch.core.step.predicted_step import Place, Run, Trained, is_elementwise, runs_of
 
-Found = dict[int, tuple[torch.Tensor, dict[str, Any]]]
+Found = dict[int, Trained]
 """By field, this rank's part of the weights and of their state."""
 
 
@@ -34,54 +36,89 @@ class _Checked(NamedTuple):
 
 
 class StepInputs:
-    """Looks up the tensors of one optimizer; ``parameters`` has that of each field."""
+    """Looks up the tensors of one optimizer; ``parameters`` has that of each field.
+
+    Attributes:
+        found: during backward, the fields that have been looked up and can be predicted.
+    """
 
     def __init__(
         self, optimizer: WrappedOptimizer, memory: TorchMemory, parameters: Sequence[torch.Tensor]
     ) -> None:
         self._optimizer, self._memory, self._parameters = optimizer, memory, parameters
         self._checked: dict[int, _Checked] = {}  # by the first field of the bucket
+        self._runs: dict[tuple[int, int], list[Run]] = {}  # by the chunk's addresses
+        self._groups: dict[int, Mapping[str, Any]] = {}  # by the parameter's id
+        self._states: dict[int, Any] = {}  # likewise
+        self.found = Found()
         # Between steps, nothing may keep a GPU's memory alive, and FSDP may move its shards.
         self._may_keep = memory.part is whole and not isinstance(memory, DeviceMemory)
 
-    def of(self, fields: Sequence[int]) -> Found:
-        """Return the tensors of those fields of a bucket whose step can be predicted."""
-        parameters, known = [self._parameters[i] for i in fields], self._optimizer.state
-        states = [known.get(parameter, {}) for parameter in parameters]
-        objects = parameters + [value for state in states for value in state.values()]
-        ids = [*map(id, objects)]
-        last = self._checked.get(fields[0])
-        if last and last.ids == ids and last.addresses == _addresses(last.tensors):
-            return last.found
-        found = self._check(fields, parameters, states)
-        if self._may_keep and len(found) == len(fields):
-            tensors = [one for one in objects if isinstance(one, torch.Tensor)]
-            self._checked[fields[0]] = _Checked(found, objects, ids, tensors, _addresses(tensors))
-        return found
+    def begin(self) -> None:
+        """Read the optimizer's groups and states, since a backward pass begins."""
+        state = self._optimizer.state
+        self._states = dict(zip(map(id, state), state.values(), strict=True))
+        groups = [group for group in self._optimizer.groups if not group.get("differentiable")]
+        self._groups = {id(p): group for group in groups for p in group["params"]}
 
-    def _check(
-        self,
-        fields: Sequence[int],
-        parameters: list[torch.Tensor],
-        states: Sequence[Mapping[str, Any]],
-    ) -> Found:
+    def end(self) -> None:
+        """Release what may not be kept after backward."""
+        self.found, self._states = {}, {}
+        if not self._may_keep:
+            self._runs.clear()
+
+    def look_up(self, fields: Sequence[int]) -> list[int]:
+        """Add those fields of a bucket to ``found`` whose step can be predicted; return them."""
+        keys = [*map(id, map(self._parameters.__getitem__, fields))]
+        states = filter(None, map(self._states.get, keys))
+        objects = [*map(self._groups.get, keys), *chain.from_iterable(map(dict.values, states))]
+        ids = [*keys, *map(id, objects)]
+        last = self._checked.get(fields[0])
+        if not (last and last.ids == ids and last.addresses == _addresses(last.tensors)):
+            self._runs.clear()
+            last = self._check(fields, objects, ids)
+        self.found.update(last.found)
+        return [*last.found]
+
+    def runs_in(self, chunk: Chunk, places: Mapping[int, Place]) -> list[Run]:
+        """Return the runs of a chunk with these fields, all of which have been found."""
+        runs = self._runs.get((chunk.start, chunk.stop))
+        if runs is None or not all(map(Run.has_equal_steps, runs)):
+            runs = self._runs[chunk.start, chunk.stop] = runs_of(places, self.found)
+        return runs
+
+    def _check(self, fields: Sequence[int], objects: list[Any], ids: list[int]) -> _Checked:
+        """Check a bucket's tensors, and remember the result if that is allowed."""
+        found = self._aliases([i for i in fields if id(self._parameters[i]) in self._groups])
+        # A field has one entry only, so that the runs of its chunks are those of that entry.
+        for first in [i for i, one in self._checked.items() if one.found.keys() & fields]:
+            del self._checked[first]
+        if not (self._may_keep and len(found) == len(fields)):
+            return _Checked(found, [], [], [], [])
+        tensors = [self._parameters[i] for i in fields]
+        tensors += [one for one in objects if isinstance(one, torch.Tensor)]
+        self._checked[fields[0]] = _Checked(found, objects, ids, tensors, _addresses(tensors))
+        return self._checked[fields[0]]
+
+    def _aliases(self, fields: Sequence[int]) -> Found:
         """Return aliases, which keep their memory even if the program assigns to ``data``."""
         memory, found = self._memory, Found()
+        parameters = [self._parameters[i] for i in fields]
         weights = memory.parts(fields, parameters)
         refused = memory.misfits(fields, weights)
-        for i, x, state in zip(fields, weights, states, strict=True):
-            found[i] = x.data, dict(state)
+        for i, x, key in zip(fields, weights, map(id, parameters), strict=True):
+            found[i] = Trained(x.data, dict(self._states.get(key, {})), self._groups[key])
             # The CPU's kernels round 16-bit values differently at the end of a slice.
             if x.is_complex() or (x.element_size() == 2 and x.device.type == "cpu"):
                 refused.add(i)
-        for name in {name for state in states for name in state}:
-            holders = [i for i in fields if is_elementwise(name, found[i][1].get(name))]
-            parts = memory.parts(holders, [found[i][1][name] for i in holders])
+        for name in {name for one in found.values() for name in one.state}:
+            holders = [i for i in fields if is_elementwise(name, found[i].state.get(name))]
+            parts = memory.parts(holders, [found[i].state[name] for i in holders])
             refused |= memory.misfits(holders, parts)
             for i, part in zip(holders, parts, strict=True):
-                found[i][1][name] = part.data
+                found[i].state[name] = part.data
         return {i: found[i] for i in fields if i not in refused}
 
 
 def _addresses(tensors: Sequence[torch.Tensor]) -> list[int]:
-    return [tensor.data_ptr() for tensor in tensors]
+    return [*map(torch.Tensor.data_ptr, tensors)]
