@@ -30,7 +30,14 @@ from gossip_hvd.failures.children import off_in_children
 from gossip_hvd.transport.backlog import unsent_bytes
 from gossip_hvd.transport.sockets.channel import TIMEOUT, Channel
 from gossip_hvd.transport.sockets.emulation import EmulatedUplink
-from gossip_hvd.transport.sockets.streams import CONTROL, FRAME, Connection, Header, Peer
+from gossip_hvd.transport.sockets.streams import (
+    CONTROL,
+    FRAME,
+    LONG_FRAME,
+    Connection,
+    Header,
+    Peer,
+)
 from gossip_hvd.transport.sockets.streams import HEADER as HEADER
 from gossip_hvd.transport.sockets.streams import SocketMessage as SocketMessage
 from gossip_hvd.transport.tcp import tcp_info
@@ -237,7 +244,7 @@ class Links:
 
     @property
     def busy(self) -> bool:
-        """Whether messages wait for a socket, or a long one is arriving."""
+        """Whether messages wait for a socket, or a long one arrives that no round polls for."""
         with self._lock:
             return self._must_write or time.monotonic() < self._moved_at + RECENT
 
@@ -396,13 +403,15 @@ class Links:
 
     # Messages --------------------------------------------------------------------------------
 
-    def send(self, channel: int, peer: int, tag: int, data: Bytes) -> SocketMessage:
-        """Start to send a message."""
+    def send(
+        self, channel: int, peer: int, tag: int, data: Bytes, frame_size: int = FRAME
+    ) -> SocketMessage:
+        """Start to send a message, in frames of at most that size."""
         transfer = SocketMessage(data.data)
         with self._lock:
             if peer not in self._ended and not self._channels[channel].closed:
                 sent = self._channels[channel].sent
-                header = Header(channel, tag, data.nbytes, sent[peer, tag], 0)
+                header = Header(channel, tag, data.nbytes, sent[peer, tag], 0, frame_size)
                 sent[peer, tag] += 1
                 self._peers[peer].send(header, transfer)
                 if self._peers[peer].write():
@@ -463,7 +472,8 @@ class Links:
     def arrived(self, peer: int, header: Header, data: memoryview) -> None:
         """The buffer of a frame is full."""
         self._channels[header.channel].arrived(peer, header, data)
-        if header.size >= FRAME:  # On a long link a round's messages are cut to single frames.
+        # A round polls for its own messages; only on a long link do they come unrequested.
+        if header.size >= FRAME and header.frame_size < LONG_FRAME:
             self._moved_at = time.monotonic()
 
     # Connections -----------------------------------------------------------------------------
@@ -522,7 +532,8 @@ class SocketWire:
 
     def send(self, peer: int, tag: int, data: Bytes) -> SocketMessage:
         """Start to send."""
-        return self._links.send(self._channel, peer, tag, data)
+        frame_size = LONG_FRAME if self._links.far is False and data.nbytes > FRAME else FRAME
+        return self._links.send(self._channel, peer, tag, data, frame_size)
 
     def receive(self, peer: int, tag: int, data: Bytes) -> SocketMessage:
         """Start to receive exactly ``data.nbytes``."""

@@ -26,6 +26,7 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
+from operator import attrgetter
 from typing import NamedTuple, Protocol
 
 from gossip_hvd.transport.packet_loss import LossMonitor
@@ -61,13 +62,17 @@ FRAME = 1 << 17
 SHORT_FRAME = 1 << 14
 """The same on a lossy link without BBR."""
 
+LONG_FRAME = 1 << 20
+"""Bytes of data in a frame of a round on a link without latency. Every frame costs time in Python,
+and flow control makes a round's messages that long only if the link is fast."""
+
 MAX_MESSAGE = 1 << 40
 """Bytes of the largest message."""
 
 BATCH = 64
 """Most reads or writes in a row, so that a long transfer does not delay heartbeats."""
 
-_DISCARDED = memoryview(bytearray(FRAME))
+_DISCARDED = memoryview(bytearray(LONG_FRAME))
 """Receives the data of frames that are not needed."""
 
 
@@ -149,6 +154,7 @@ class Connection:
 
     Attributes:
         stalled: whether nothing has arrived for ``timeout`` although frames are unacknowledged.
+        owes_acknowledgment: whether ``resume`` has yet to acknowledge what has arrived.
         emulated: the slow link that its bytes take, if the user asks for one.
     """
 
@@ -169,7 +175,7 @@ class Connection:
         self.stalled, self._timeout = False, timeout
         self.emulated: EmulatedUplink | None = None
         self._quiet = 0.0  # seconds without an arrival, or since an answer became due
-        self._has_read = self._owes_acknowledgment = False
+        self._has_read = self.owes_acknowledgment = False
         self.unacknowledged: deque[_Frame] = deque()
         self.unsent = memoryview(b"")
         self._acknowledged = self._received = 0
@@ -185,7 +191,7 @@ class Connection:
         """
         if self._has_read:
             self._has_read, self._quiet = False, 0.0
-            self._owes_acknowledgment |= self._header is not None
+            self.owes_acknowledgment |= self._header is not None
             return False
         self._quiet += seconds
         if self.stalled or self._quiet < self._timeout:
@@ -208,8 +214,8 @@ class Connection:
         """Write the rest of the current frame, and acknowledge what has been received."""
         if self.unsent:
             self.unsent = self.unsent[self._send(self.unsent) :]
-        if self._owes_acknowledgment and not self.unsent:
-            self._owes_acknowledgment = False
+        if self.owes_acknowledgment and not self.unsent:
+            self.owes_acknowledgment = False
             self.unsent = memoryview(
                 self._channel.encrypt(Header(ACK, 0, 0, self._received, 0).pack())
             )
@@ -263,7 +269,7 @@ class Connection:
         if self._header is not None:
             if self._data is not None:
                 receiver.arrived(self.peer, self._header, self._data)
-            self._received, self._owes_acknowledgment = self._received + 1, True
+            self._received, self.owes_acknowledgment = self._received + 1, True
             self._header, self._data, self._unfilled = None, None, self._start
             return
         start = self._start
@@ -276,10 +282,11 @@ class Connection:
             self._acknowledged, self._unfilled = header.number, start
             return
         if header.channel == PROBE:
-            self._received, self._owes_acknowledgment = self._received + 1, True
+            self._received, self.owes_acknowledgment = self._received + 1, True
             self._unfilled = start
             return
-        is_cut = header.frame_size in (FRAME, SHORT_FRAME) and not header.offset % header.frame_size
+        is_known = header.frame_size in (SHORT_FRAME, FRAME, LONG_FRAME)
+        is_cut = is_known and not header.offset % header.frame_size
         inside = is_cut and 0 <= header.offset < max(1, header.size)
         if not (0 <= header.size <= MAX_MESSAGE and header.number >= 0 and inside):
             raise ValueError(header)
@@ -310,12 +317,13 @@ class Peer:
     def write(self) -> bool:
         """Write what the sockets take; returns whether more can be written later."""
         for connection in self.connections.values():
-            connection.resume()
+            if connection.unsent or connection.owes_acknowledgment:
+                connection.resume()
         working = [one for one in self.connections.values() if not one.stalled]
         for queue in filter(None, self._queues):
             large = queue is self._queues[-1]
             _spread(queue, [one for one in working if (one.stream != CONTROL) == large] or working)
-        return any(one.unsent or any(self._queues) for one in working)
+        return bool(working) and (any(self._queues) or any(map(attrgetter("unsent"), working)))
 
     def works(self, stream: int) -> bool:
         """Whether a stream has a connection that is not stalled."""
