@@ -15,7 +15,7 @@ or adds to a gradient that was sent, does no harm: then all ranks repeat the rou
 from __future__ import annotations
 
 import math
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Protocol
 
@@ -128,13 +128,14 @@ class ReadyChunks:
     ) -> None:
         self.source, self.fields = source, deque[int]()
         self._layout, self._budget = layout, budget
-        self._chunks_of: dict[int, list[Chunk]] = defaultdict(list)
+        self._chunks_of: dict[int, tuple[Chunk, ...]] = {}
         self._missing: dict[int, int] = {}
         for chunk in chunks:
             pieces = layout.pieces(chunk.start, chunk.stop)
             self._missing[chunk.index] = len(pieces)
+            own = (chunk,)  # Most fields lie in one chunk, and share this tuple.
             for field, _, _ in pieces:
-                self._chunks_of[field].append(chunk)
+                self._chunks_of[field] = self._chunks_of.get(field, ()) + own
 
     def batches(self, nbytes: float) -> Iterator[list[Chunk]]:
         """Yield the chunks that have become complete, about ``nbytes`` at a time."""

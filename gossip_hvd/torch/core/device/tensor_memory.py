@@ -238,7 +238,7 @@ class TorchMemory(FieldMemory):
             if t.layout is not torch.strided
             or not ((t.shape, t.stride(), t.dtype) == forms[i] or forms[i].has_order_of(t))
             or t.device != device
-            or t.is_conj()
+            or (forms[i].dtype in COMPLEX and t.is_conj())
             or t.is_neg()
         }
 

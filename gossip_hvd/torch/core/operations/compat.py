@@ -112,7 +112,7 @@ def with_later_hooks(named: Iterable[tuple[str, Any]], ours: Mapping[int, Any]) 
     return {
         id(parameter)
         for _, parameter in (named if VERSION >= (2, 1) else ())
-        if (hooks := parameter._post_accumulate_grad_hooks)
+        if len(hooks := parameter._post_accumulate_grad_hooks or ()) > 1
         and next(reversed(hooks)) != getattr(ours.get(id(parameter)), "id", None)
     }
 

@@ -28,7 +28,9 @@ class FinalGradients:
     def __init__(self) -> None:
         self.late: set[int] = set()
         self._known: set[int] = set()  # those that a pass has shown to be final or late
-        self._seen: dict[int, tuple[torch.Tensor | None, int]] = {}
+        # A tuple of both for each tensor would start the garbage collector in every step.
+        self._seen: dict[int, torch.Tensor | None] = {}
+        self._versions: dict[int, int] = {}
         self._norms: dict[int, torch.Tensor] = {}
         self._aliases: dict[int, weakref.ref[torch.Tensor]] = {}
 
@@ -36,13 +38,13 @@ class FinalGradients:
         """Its hook runs; returns whether the gradient may be reduced now."""
         key = id(parameter)
         if key in self._seen:  # FSDP adds to a gradient without counting its version.
-            self._seen[key] = None, -1
+            self._versions[key] = -1
             return False
         is_known = key in self._known
         if not is_known or key in self._aliases:
             self._separate(parameter)
-        gradient = parameter.grad
-        self._seen[key] = gradient, 0 if gradient is None else gradient._version
+        gradient = self._seen[key] = parameter.grad
+        self._versions[key] = 0 if gradient is None else gradient._version
         if not is_known and (norm := _norm(parameter)) is not None:
             self._norms[key] = norm
         return is_known and key not in self.late
@@ -64,16 +66,17 @@ class FinalGradients:
     def accept(self, members: Iterable[Named]) -> None:
         """These gradients are the ones to keep, also if the reduction has written them."""
         for _, parameter in members:
-            gradient = parameter.grad
-            self._seen[id(parameter)] = gradient, 0 if gradient is None else gradient._version
+            key = id(parameter)
+            gradient = self._seen[key] = parameter.grad
+            self._versions[key] = 0 if gradient is None else gradient._version
 
     def changed(self, members: Iterable[Named]) -> list[Named]:
         """Return those whose gradient the program has changed since their hook ran in this pass."""
-        found = []
+        found, seen = [], self._seen
         for name, parameter in members:
-            seen, gradient = self._seen.get(id(parameter)), parameter.grad
+            key, gradient = id(parameter), parameter.grad
             version = 0 if gradient is None else gradient._version
-            if seen is not None and (gradient is not seen[0] or version != seen[1]):
+            if key in seen and (gradient is not seen[key] or version != self._versions[key]):
                 found.append((name, parameter))
         return found
 
@@ -100,6 +103,7 @@ class FinalGradients:
     def forget_pass(self) -> None:
         """The gradients of this pass have been reduced, or its backward has raised."""
         self._seen.clear()
+        self._versions.clear()
         self._norms.clear()
 
     def drop(self, ids: set[int]) -> None:

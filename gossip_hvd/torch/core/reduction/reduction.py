@@ -408,7 +408,7 @@ class NodeReduction:
 
     def _launch(self, bundle: Bundle) -> None:
         """Start to reduce; a gradient that this rank did not compute counts as zero."""
-        members = [(n, p) for n, p in bundle.members if p.requires_grad]
+        members = [member for member in bundle.members if member[1].requires_grad]
         gradients = self._gradients(members)
         if bundle.sharded and members:
             gradients = [_without_partial_sums(members[0][1])]
@@ -508,7 +508,7 @@ class NodeReduction:
                 result = self.options.compression.decompress(tensor, context)
                 if result.data_ptr() != target.data_ptr():
                     target.copy_(result)
-        rows = [one for one in launched.members if id(one[1]) in self._sparse]
+        rows = [m for m in launched.members if id(m[1]) in self._sparse] if self._sparse else []
         for _, parameter in rows:  # The optimizer may know no other kind.
             if parameter.grad is not None and not parameter.grad.is_sparse:
                 parameter.grad = parameter.grad.to_sparse(self._sparse[id(parameter)])

@@ -122,7 +122,9 @@ class Run:
     def table(self) -> bytes:
         """A ``Piece`` of ``steps.c`` for each parameter."""
         words = array("L")
-        for (first, count, at), (x, state, _) in zip(self.places.values(), self.trained, strict=True):
+        for (first, count, at), (x, state, _) in zip(
+            self.places.values(), self.trained, strict=True
+        ):
             momentum = state.get("exp_avg", state.get("momentum_buffer"))
             tensors = x, momentum, state.get("exp_avg_sq"), state.get("max_exp_avg_sq")
             words.extend([count, first, at, *(0 if t is None else t.data_ptr() for t in tensors)])
@@ -134,7 +136,7 @@ class Run:
         return [step.numpy() if getattr(step, "is_cpu", False) else step for step in steps]
 
     def has_equal_steps(self) -> bool:
-        """Return whether the counts are still equal; a parameter without a gradient stays behind."""
+        """Return whether the counts are still equal; that of an unused parameter lags."""
         return len({*map(float, self._steps)}) == 1
 
 

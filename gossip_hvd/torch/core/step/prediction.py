@@ -19,12 +19,14 @@ import weakref
 from collections.abc import Sequence
 from dataclasses import astuple, replace
 
+import numpy as np
 import torch
 
 from gossip_hvd.adapter.trust import Trust
 from gossip_hvd.buffer.device import Event, joined
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.backward import SPIKE
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, flat
@@ -176,7 +178,8 @@ class Predictions(ReadyGradients):
         spread = measured[:: max(1, len(measured) // PROBED)]
         firsts = {id(found[i].group): i for i in measured}
         self._probes = {}
-        self._left = [*self._gradients], [*map(weakref.ref, self._whole)], self._versions
+        if self.trust.scale == 1:  # Otherwise all gradients are measured again.
+            self._left = [*self._gradients], [*map(weakref.ref, self._whole)], self._versions
         for i in self._in_turn(sorted({*spread, *firsts.values()})):
             one = found[i].inputs(self._gradients[i], 0, VALUES).copied()
             self._probes[i] = one._replace(gradient=one.gradient.clone(), group=cloned(one.group))
@@ -246,10 +249,8 @@ class Predictions(ReadyGradients):
         found = _joined([flat(self._weights(i))[:VALUES] for i in self._probes])
         if unchanged:
             return torch.equal(expected, found)
-        before, expected, found = host_float64(torch.stack([before, expected, found]))
-        rounding = max(torch.finfo(one.weights.dtype).eps for one in probes) * before.abs()
-        error = torch.where(found == expected, 0, ((found - expected).abs() - rounding).clamp(0))
-        return bool(error.norm() <= ALIKE * (expected - before).nan_to_num(0, 0, 0).norm())
+        eps = max(torch.finfo(one.weights.dtype).eps for one in probes)
+        return _is_same_move(host_float64(torch.stack([before, expected, found])).numpy(), eps)
 
     def _irregular(self, why: str) -> None:
         self._irregularity = why
@@ -282,6 +283,16 @@ def _is_one_factor(before: list[float], now: list[float], scale: float, eps: flo
     floor = rounding * max(now)
     fitting = [abs(b - scale * a) <= rounding * (b + floor) for a, b in pairs]
     return all(fitting)
+
+
+def _is_same_move(weights: Array, eps: float) -> bool:
+    """Return whether a step is as predicted; the rows are the old, predicted and new weights."""
+    before, expected, found = weights
+    with np.errstate(invalid="ignore", over="ignore"):
+        error = np.maximum(abs(found - expected) - eps * abs(before), 0)[found != expected]
+        move = expected - before
+        move = move[np.isfinite(move)]
+        return bool(error @ error <= ALIKE**2 * (move @ move))
 
 
 def _joined(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
