@@ -13,9 +13,10 @@ from __future__ import annotations
 
 import logging
 import socket
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterable
 from contextlib import ExitStack, suppress
+from itertools import islice
 from typing import Any, ClassVar
 
 from gossip_hvd.transport.tcp import TcpInfo, borrowed, congestion_control, set_option, tcp_info
@@ -39,6 +40,9 @@ MEMORY = 20_000
 
 LONG_QUEUE = 1.5
 """A link is full if its round trip takes so many times as long as when it is idle."""
+
+HOSTS_PER_CHECK = 3
+"""MPI's links are checked in turn, so many at a time: the cost must not grow with the job."""
 
 MORE_MPI_CONNECTIONS = "More connections help too: for Open MPI set OMPI_MCA_btl_tcp_links=31."
 """Follows the warning under MPI, which cannot add connections to a running job."""
@@ -116,22 +120,26 @@ class MpiLossMonitor:
     KINDS: ClassVar[tuple[str, ...]] = ()
 
     def __init__(self, descriptors: Collection[int], *, warns: bool) -> None:
-        self._descriptors, self._warns = descriptors, warns
-        self._monitors: defaultdict[str, LossMonitor] = defaultdict(LossMonitor)
+        by_host = defaultdict(list)
+        for descriptor in descriptors:
+            with suppress(OSError), borrowed(descriptor) as connection:
+                by_host[connection.getpeername()[0]].append(descriptor)
+        self._links = deque((host, its, LossMonitor()) for host, its in by_host.items())
+        self._warns = warns
 
     def look(self, now: float) -> None:
-        """Check all links."""
-        with ExitStack() as stack:
-            by_host = defaultdict(list)
-            for descriptor in self._descriptors:
-                with suppress(OSError):
-                    connection = stack.enter_context(borrowed(descriptor))
-                    by_host[connection.getpeername()[0]].append(connection)
-            for host, connections in by_host.items():
-                self._monitors[host].check(connections)
-                if self._warns and (text := self._monitors[host].warning(host)):
-                    self._warns = False
-                    log.warning("gossip_hvd: %s %s", text, MORE_MPI_CONNECTIONS)
+        """Check the links whose turn it is."""
+        for host, descriptors, monitor in islice(self._links, HOSTS_PER_CHECK):
+            with ExitStack() as stack:
+                connections = []
+                for descriptor in descriptors:
+                    with suppress(OSError):
+                        connections.append(stack.enter_context(borrowed(descriptor)))
+                monitor.check(connections)
+            if self._warns and (text := monitor.warning(host)):
+                self._warns = False
+                log.warning("gossip_hvd: %s %s", text, MORE_MPI_CONNECTIONS)
+        self._links.rotate(-HOSTS_PER_CHECK)
 
     def hear(self, sender: int, message: dict[str, Any]) -> None:
         """It has no messages."""

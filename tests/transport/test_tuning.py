@@ -2,6 +2,7 @@
 
 import os
 import resource
+import sys
 from ipaddress import IPv4Address
 
 import pytest
@@ -103,6 +104,18 @@ def test_programs_that_a_rank_starts_do_not_inherit_the_connections(environ, mon
     with tuning.applied():
         assert environ[LINKS] == "9"
     assert {name for name in environ if "btl_tcp" in name} == {f"{PREFIX}btl_tcp_flags"}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs epoll")
+def test_ranks_on_several_hosts_use_epoll_unless_the_user_has_chosen(environ, monkeypatch):
+    monkeypatch.setattr(os, "environ", environ)
+    name = f"{PREFIX}opal_event_include"
+    with tuning.applied():
+        assert environ[name] == "epoll,poll"
+    assert name not in environ
+    environ[name] = "poll"
+    with tuning.applied():
+        assert environ[name] == "poll"
 
 
 def test_large_messages_take_one_connection_unless_the_user_has_asked_for_more(

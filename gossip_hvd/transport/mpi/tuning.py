@@ -10,6 +10,7 @@ import logging
 import os
 import re
 import resource
+import select
 import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -92,6 +93,7 @@ def applied() -> Iterator[None]:
     # A job that this process starts later would not open its connections safely; see ``paths``.
     name, links = f"{PREFIX}btl_tcp_links", _effective_links(os.environ, given)
     temporary = _use_of_links(links, given, striped=name not in ours) if links > 1 else {}
+    temporary |= _use_of_epoll(os.environ, given)
     if name in ours:
         temporary[name] = ours.pop(name)
     if links > 1:
@@ -115,10 +117,24 @@ def _settings(environ: Mapping[str, str], given: Mapping[str, Setting]) -> dict[
 
 def _links(environ: Mapping[str, str]) -> int:
     """Connections for each interface, by what the launcher says of the job; equal on all ranks."""
-    size = _size(environ)
-    if size < 2 or size == _number(environ, "OMPI_COMM_WORLD_LOCAL_SIZE"):
+    if not _spans_hosts(environ):
         return 1
+    size = _size(environ)
     return next(n for n in range(CONNECTIONS, 0, -2) if n == 1 or n * size <= SOCKETS)
+
+
+def _spans_hosts(environ: Mapping[str, str]) -> bool:
+    return 1 < _size(environ) != _number(environ, "OMPI_COMM_WORLD_LOCAL_SIZE")
+
+
+def _use_of_epoll(environ: Mapping[str, str], given: Mapping[str, Setting]) -> dict[str, str]:
+    """Let Open MPI use epoll, since its default, poll, looks at all connections in every call.
+
+    A later ``mpirun`` must not inherit this, since it watches terminals and files too.
+    """
+    is_chosen = any(name.endswith("event_include") for name in given)
+    wanted = _spans_hosts(environ) and hasattr(select, "epoll") and not is_chosen
+    return {f"{PREFIX}opal_event_include": "epoll,poll"} if wanted else {}
 
 
 def _size(environ: Mapping[str, str]) -> int:
