@@ -23,9 +23,10 @@ int gossip_sparse_merge(long, float, float, float, float, float, const float *, 
                         float *, float *, float *);
 void gossip_mean(long, long, const float *const *, float *);
 int gossip_usable(void);
-void gossip_sgd(long, const void *, float, float, float, float, float, float);
-void gossip_variance(long, const void *, float, float, float, float, float);
-void gossip_adam(long, const void *, float, float, float, float, float, float, float);
+#define BUCKET long, const void *, const float *const *, float *
+void gossip_sgd(BUCKET, float, float, float, float, float, float);
+void gossip_variance(BUCKET, float, float, float, float, float, float);
+void gossip_adam(BUCKET, float, float, float, float, float, float, float);
 void gossip_squares(long, const float *const *, const long *, double *);
 void gossip_write(const float *, long, int, float, const uint32_t *, const float *, float, void *,
                   uint8_t *, float *);
@@ -101,15 +102,16 @@ static void lead(void) {
 
 static void optimizers(void) {
     if (!gossip_usable()) return;
-    struct { long n, first; float *arrays[6]; } piece = {N - 1, 1, {out, x, r, s, s, x}};
+    struct { long n, first, at; float *arrays[4]; } piece = {N - 1, 1, 0, {x, s, s, x}};
+    const float *gradients[] = {r};
     double square;
     gossip_squares(1, (const float *[]){x}, &piece.n, &square);
     floats("squares", 0, &(float){(float)square}, 1);
-    gossip_sgd(1, &piece, 0.5f, 0.01f, 0.9f, 1, 1, 0.1f);
+    gossip_sgd(1, &piece, gradients, out, 0.5f, 0.01f, 0.9f, 1, 1, 0.1f);
     floats("sgd", 0, out, N);
-    gossip_variance(1, &piece, 0.5f, 0.01f, 0.99f, 0.01f, 1);
+    gossip_variance(1, &piece, gradients, out, 0.5f, 0.01f, 0.99f, 0.01f, 1, 0x1p-126f);
     floats("variance", 0, out, N);
-    gossip_adam(1, &piece, 0.5f, 0.01f, 0.999f, 0.1f, 0.3f, 1e-8f, 0.1f);
+    gossip_adam(1, &piece, gradients, out, 0.5f, 0.01f, 0.999f, 0.1f, 0.3f, 1e-8f, 0.1f);
     floats("adam", 0, out, N);
 }
 

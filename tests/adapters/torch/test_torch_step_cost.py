@@ -213,6 +213,15 @@ def load_state(model, optimizer):
     optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))
 
 
+def set_one_count_back(model, optimizer):
+    optimizer.state[model.head.weight]["step"].sub_(2)
+
+
+def regroup(model, optimizer):
+    (group,) = optimizer.param_groups
+    optimizer.param_groups.append({**group, "params": [group["params"].pop()], "lr": 1e-5})
+
+
 def reset_one_state(model, optimizer):
     del optimizer.state[model.head.bias]  # From now on its count of steps differs.
 
@@ -227,7 +236,8 @@ def test_tensors_are_checked_once_and_again_when_they_are_replaced(rank: Rank) -
         plain = torch.optim.AdamW(model.parameters(), 1e-4, foreach=True)
         optimizer = distributed(model, plain, timing=timing)
         step(model, optimizer)
-        for change in move_weights, move_state, load_state, reset_one_state:
+        changes = move_weights, move_state, load_state, set_one_count_back, regroup, reset_one_state
+        for change in changes:
             step(model, optimizer)
             change(model, optimizer)
             assert step(model, optimizer) == (timing == "backward"), change

@@ -122,9 +122,8 @@ class Run:
     def table(self) -> bytes:
         """A ``Piece`` of ``steps.c`` for each parameter."""
         words = array("L")
-        for (first, count, at), (x, state, _) in zip(
-            self.places.values(), self.trained, strict=True
-        ):
+        for place, (x, state, _) in zip(self.places.values(), self.trained, strict=True):
+            first, count, at = place
             momentum = state.get("exp_avg", state.get("momentum_buffer"))
             tensors = x, momentum, state.get("exp_avg_sq"), state.get("max_exp_avg_sq")
             words.extend([count, first, at, *(0 if t is None else t.data_ptr() for t in tensors)])
@@ -132,8 +131,7 @@ class Run:
 
     @cached_property
     def _steps(self) -> list[Any]:
-        steps = [one.state.get("step", 0) for one in self.trained]
-        return [step.numpy() if getattr(step, "is_cpu", False) else step for step in steps]
+        return [_view_of_count(one.state.get("step", 0)) for one in self.trained]
 
     def has_equal_steps(self) -> bool:
         """Return whether the counts are still equal; that of an unused parameter lags."""
@@ -149,6 +147,12 @@ def runs_of(places: Mapping[int, Place], trained: Mapping[int, Trained]) -> list
         run.places[field] = place
         run.trained.append(trained[field])
     return [*runs.values()]
+
+
+def _view_of_count(count: Any) -> Any:
+    """Return a count's NumPy view if it has one, since reading a tensor gives up the GIL."""
+    is_plain = type(count) is torch.Tensor and count.is_cpu and count.dtype is torch.float32
+    return count.detach().numpy().reshape(()) if is_plain else count
 
 
 def _names_in(state: Mapping[str, Any]) -> frozenset[str]:
