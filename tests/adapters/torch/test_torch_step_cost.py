@@ -24,6 +24,7 @@ from gossip_hvd.engine import backward
 from gossip_hvd.engine.progress import drive
 from gossip_hvd.errors import NotFiniteError
 from gossip_hvd.methods import Gossip, GossipPGA
+from gossip_hvd.torch.core.step.prediction import Predictions
 from gossip_hvd.torch.core.step.step_inputs import StepInputs
 from gossip_hvd.transport.estimator import LinkEstimator
 from gossip_hvd.transport.exchange import Exchange
@@ -198,6 +199,34 @@ def test_a_small_late_gradient_that_holds_back_its_bucket_is_reported(rank: Rank
             optimizer.zero_grad()
             model(torch.ones(2, 50)).square().mean().backward()
             optimizer.step()
+
+
+@on_ranks([Job(2)])
+def test_a_hook_may_offload_gradients_that_have_yet_to_be_predicted(rank: Rank) -> None:
+    def train(timing):
+        def offload(source, parameters, averaged):  # the earliest time at which a hook could
+            fields = add(source, parameters, averaged)
+            for parameter in parameters:
+                offloaded[parameter] = parameter.grad.clone()
+                parameter.grad.data = torch.empty(0)
+            return fields
+
+        torch.manual_seed(0)
+        model, offloaded, add = ThinResNet(3).eval(), {}, Predictions.add
+        model.batch[0].add_(rank.rank / 10)
+        optimizer = distributed(model, timing=timing)
+        for _ in range(4):
+            step(model, optimizer)
+        optimizer.zero_grad()
+        with mock.patch.object(Predictions, "add", offload):
+            model(*model.batch).backward()
+        assert bool(offloaded) == (timing == "backward")
+        for parameter, gradient in offloaded.items():
+            parameter.grad.data = gradient
+        optimizer.step()
+        return torch.nn.utils.parameters_to_vector(model.parameters())
+
+    assert torch.equal(train("backward"), train("blocking"))
 
 
 def move_weights(model, optimizer):

@@ -13,7 +13,7 @@ import inspect
 import math
 from array import array
 from collections import defaultdict
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path
@@ -246,7 +246,7 @@ class PredictedStep:
         after_root = []
         for run in runs:
             _, state, group = run.trained[0]
-            addresses = _Addresses([*map(gradients.__getitem__, run.places)])
+            addresses = _pointers(map(gradients.__getitem__, run.places))
             bucket = len(run.trained), run.table, addresses, out.data_ptr()
             lr, decay = group["lr"], group["weight_decay"]
             c = -scale if group.get("maximize") else scale
@@ -268,15 +268,9 @@ class PredictedStep:
             _library().gossip_adam(*arguments)
 
 
-class _Addresses:
-    """Passes tensors to C as an array of pointers, and keeps their memory alive meanwhile.
-
-    The loops run without the GIL, so the program may assign to a gradient's ``data``.
-    """
-
-    def __init__(self, tensors: Sequence[torch.Tensor]) -> None:
-        self._storages = [*map(torch.Tensor.untyped_storage, tensors)]
-        self._as_parameter_ = array("L", map(torch.Tensor.data_ptr, tensors)).tobytes()
+def _pointers(tensors: Iterable[torch.Tensor]) -> bytes:
+    """Return the tensors' addresses as an array for C."""
+    return array("L", map(torch.Tensor.data_ptr, tensors)).tobytes()
 
 
 def host_norms(gradients: Sequence[torch.Tensor]) -> list[float]:
@@ -289,7 +283,7 @@ def host_norms(gradients: Sequence[torch.Tensor]) -> list[float]:
     squares = array("d", sizes)
     if library:
         counts, (results, _) = array("L", sizes).tobytes(), squares.buffer_info()
-        library.gossip_squares(len(sizes), _Addresses(gradients), counts, results)
+        library.gossip_squares(len(sizes), _pointers(gradients), counts, results)
     rows = zip(gradients, sizes, squares, strict=True)
     return [math.sqrt(square if size else _square(g).item()) for g, size, square in rows]
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 import math
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import astuple, replace
 
 import numpy as np
@@ -121,6 +121,13 @@ class Predictions(ReadyGradients):
             return False
         parameter = self._parameters[min(self._norms)]
         return parameter.grad is gradient and bool(self._memory.part(parameter, gradient).any())
+
+    def add(self, parameters: Iterable[torch.Tensor], averaged: Callable[[], bool]) -> list[int]:
+        """Keep aliases, since a hook may assign to ``grad.data`` before the C loops read it."""
+        fields = super().add(parameters, averaged)
+        for field in fields:
+            self._gradients[field] = self._gradients[field].data
+        return fields
 
     def accepts(self, field: int) -> bool:
         """Whether its step can be predicted, and the gradient so far is of the usual size."""

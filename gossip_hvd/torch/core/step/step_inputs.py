@@ -7,7 +7,6 @@ compare their identities and addresses.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from itertools import chain
 from typing import Any, NamedTuple
 
 import torch
@@ -49,7 +48,7 @@ class StepInputs:
         self._checked: dict[int, _Checked] = {}  # by the first field of the bucket
         self._runs: dict[tuple[int, int], list[Run]] = {}  # by the chunk's addresses
         self._groups: dict[int, Mapping[str, Any]] = {}  # by the parameter's id
-        self._states: dict[int, Any] = {}  # likewise
+        self._states: dict[int, Mapping[str, Any]] = {}  # likewise
         self.found = Found()
         # Between steps, nothing may keep a GPU's memory alive, and FSDP may move its shards.
         self._may_keep = memory.part is whole and not isinstance(memory, DeviceMemory)
@@ -71,7 +70,8 @@ class StepInputs:
         """Add those fields of a bucket to ``found`` whose step can be predicted; return them."""
         keys = [*map(id, map(self._parameters.__getitem__, fields))]
         states = filter(None, map(self._states.get, keys))
-        objects = [*map(self._groups.get, keys), *chain.from_iterable(map(dict.values, states))]
+        objects = [value for state in states for value in state.values()]
+        objects += map(self._groups.get, keys)
         ids = [*keys, *map(id, objects)]
         last = self._checked.get(fields[0])
         if not (last and last.ids == ids and last.addresses == _addresses(last.tensors)):
