@@ -1,6 +1,6 @@
 """Measures what a library's own work adds to a step, where the link is no bottleneck.
 
-    python -m benchmarks.step_cost                        # about ten minutes; needs root
+    python -m benchmarks.step_cost                        # about 20 minutes; needs root
     python -m benchmarks.step_cost --rows 1 --blocks 3    # the second row only
 
 Two nodes on one host train the models of ``race/thin_models.py``, without sleep. All libraries are
@@ -13,9 +13,10 @@ import argparse
 import json
 import sys
 from collections.abc import Mapping, Sequence
-from operator import truediv
 from statistics import median
 from typing import Any, NamedTuple
+
+import numpy as np
 
 from benchmarks.race.contenders import Contender
 from benchmarks.race.launch import Bench
@@ -26,24 +27,25 @@ from tools.tables import markdown
 
 
 class Row(NamedTuple):
-    """A model, the steps of a block, which are whole periods of Gossip-PGA, and a node's ranks."""
+    """A model, the steps before it is timed, and the ranks of a node."""
 
     title: str
     kind: str
     width: int
-    steps: int
+    warm_up: int
     node_size: int = 1
 
 
 ROWS = (
-    Row("ResNet, 0.1 MB", "resnet", 2, 24),
-    Row("ResNet, 5.9 MB", "resnet", 16, 24),
-    Row("ResNet, 94 MB", "resnet", 64, 6),
-    Row("BERT, 2.8 MB", "bert", 64, 12),
-    Row("ResNet, 5.9 MB, two ranks a node", "resnet", 16, 12, 2),
+    Row("ResNet, 0.1 MB", "resnet", 2, 48),
+    Row("ResNet, 5.9 MB", "resnet", 16, 48),
+    Row("ResNet, 94 MB", "resnet", 64, 12),
+    Row("BERT, 2.8 MB", "bert", 64, 48),
+    Row("ResNet, 5.9 MB, two ranks a node", "resnet", 16, 48, 2),
 )
 
 RUNS: dict[str, dict[str, dict[str, Any]]] = {
+    "bare": {"bare": {}},
     "horovod": {"Horovod": {}},
     "gossip": {
         "default": {},
@@ -60,7 +62,7 @@ RUNS: dict[str, dict[str, dict[str, Any]]] = {
 def measure(rows: Sequence[Row], blocks: int) -> list[dict[str, Any]]:
     """Return the seconds of a step in each block of each run, for rows of one node size."""
     size = rows[0].node_size
-    models = json.dumps([(row.kind, row.width, row.steps) for row in rows])
+    models = json.dumps([(row.kind, row.width, row.warm_up) for row in rows])
     entries = []
     for library, runs in RUNS.items():
         words = "--library", library, "--runs", json.dumps(runs), "--models", models
@@ -76,13 +78,13 @@ def measure(rows: Sequence[Row], blocks: int) -> list[dict[str, Any]]:
 
 def table(rows: Sequence[Mapping[str, Any]]) -> str:
     """Return milliseconds for the baselines, and our ratios to Horovod in the same turn."""
-    timed, compared = ("alone", "Horovod", "DDP", "default"), (*RUNS["gossip"], "attach")
+    timed, compared = ("alone", "Horovod", "DDP", "default"), ("bare", *RUNS["gossip"], "attach")
     lines = []
     for row in rows:
         cells = [f"{1e3 * median(row[name]):.0f}" for name in timed]
         for name in compared:
-            ratios = [*map(truediv, row[name], row["Horovod"])]
-            cells.append(f"{median(ratios):.2f} ±{(max(ratios) - min(ratios)) / 2:.2f}")
+            low, middle, high = np.percentile(np.divide(row[name], row["Horovod"]), [25, 50, 75])
+            cells.append(f"{middle:.2f} ±{(high - low) / 2:.2f}")
         lines.append([row["title"], *cells])
     return markdown(["model", *timed, *(f"{name} ÷ Horovod" for name in compared)], lines)
 
@@ -96,7 +98,7 @@ def main() -> str | None:
     )
     numbers = range(len(ROWS))
     parser.add_argument("--rows", type=int, nargs="+", choices=numbers, default=numbers)
-    parser.add_argument("--blocks", type=int, default=7, help="turns of each library")
+    parser.add_argument("--blocks", type=int, default=21, help="turns of each library")
     add_save(parser, "step_cost")
     given = parser.parse_args()
     if reason := refusal():

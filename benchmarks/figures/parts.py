@@ -18,6 +18,11 @@ PARTS = {
         "--repeats 3 --steps 6 --baseline-steps 2 --seconds 0 "
         "--runners horovod-tuned ddp-4 backward"
     ),
+    # The same, with computation and links four times as slow: as if there were eight cores.
+    "hosts-slowed": (
+        f"{CURVE} --hosts 4 32 --megabytes 0.5 --rates 5@80 --compute 2 --turns 1 "
+        "--repeats 3 --steps 6 --seconds 0 --runners backward"
+    ),
     "steps-4": f"{CURVE} {FOUR} --rates 0 1000 200 50 {NEAR}",
     "steps-2": f"{CURVE} --rates 0 1000 {NEAR}",
     "steps-4-far": f"{CURVE} {FOUR} --rates 200@40 {FAR} {PARALLEL}",

@@ -71,6 +71,8 @@ def hosts() -> str:
         "our default": [ms(one.values("backward")) for one in found] + [""] * len(MANY),
     }
     counts = [*(one.hosts for one in found), *MANY]
+    slowed = {one.hosts: ms(one.values("backward")) for one in settings("hosts-slowed")}
+    rows["our default, all four times as slow"] = [slowed.get(count, "") for count in counts]
     for title, name in (("default", "backward"), ("our all-reduce", "allreduce")):
         modelled = (found[0].predicted(name, count) for count in counts)
         rows[f"*cost model: {title}*"] = [f"*{1e3 * seconds:.0f}*" for seconds in modelled]

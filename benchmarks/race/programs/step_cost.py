@@ -16,14 +16,15 @@ from benchmarks.race.model import Rank
 from benchmarks.race.thin_models import ThinBert, ThinResNet
 from benchmarks.race.turns import await_turn
 
-WARM_UP = 2
-"""Blocks that are not timed, since gossip_hvd checks the gradients in many of its first steps."""
+BLOCK = 6
+"""Steps that are timed together: a period of Gossip-PGA. The machine's speed changes within
+seconds, so many short turns are more precise than a few long ones."""
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--library", choices=["horovod", "gossip", "torch", "attach"])
+    parser.add_argument("--library", choices=["bare", "horovod", "gossip", "torch", "attach"])
     parser.add_argument("--runs", type=json.loads, help="by name, the library's options")
-    parser.add_argument("--models", type=json.loads, help="kind, width and steps of each")
+    parser.add_argument("--models", type=json.loads, help="kind, width and warm-up steps of each")
     parser.add_argument("--blocks", type=int)
     parser.add_argument("--turns", type=Path, help="see benchmarks.race.turns")
 
@@ -36,6 +37,10 @@ torch.backends.mkldnn.set_flags(False)  # type: ignore[no-untyped-call]  # slow 
 if uses_horovod:
     hvd = importlib.import_module("horovod.torch" if library == "horovod" else "gossip_hvd.torch")
     hvd.init()
+elif library == "bare":
+    from benchmarks.race.bare_swap import BareSwap  # Its import starts MPI.
+
+    bare = BareSwap()
 else:
     torch.distributed.init_process_group("gloo", rank=me.rank, world_size=me.size)
 if library == "attach":  # As under torchrun; MPI only starts the ranks.
@@ -53,6 +58,8 @@ def step_of(kind: str, width: int, name: str, options: dict[str, Any]) -> Callab
     optimizer: Any = model.optimizer()
     if uses_horovod:
         optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
+    elif library == "bare":
+        optimizer = bare.distribute(model, optimizer)
     elif name != "alone":
         network = DistributedDataParallel(model, broadcast_buffers=False)
     if name == "attach":
@@ -80,16 +87,16 @@ def mean_seconds(step: Callable[[], None], count: int) -> float:
     return (time.perf_counter() - began) / count
 
 
-def measure(kind: str, width: int, count: int) -> dict[str, list[float]]:
+def measure(kind: str, width: int, warm_up: int) -> dict[str, list[float]]:
     """Return the mean step in each block of each run."""
     steps = {name: step_of(kind, width, name, how) for name, how in me.arguments.runs.items()}
     found: dict[str, list[float]] = {name: [] for name in steps}
     for step in steps.values():
-        mean_seconds(step, WARM_UP * count)
+        mean_seconds(step, warm_up)  # gossip_hvd compares the ranks in many of its first steps.
     for _ in range(me.arguments.blocks):
         await_turn(me.arguments.turns, me.rank)
         for name, step in steps.items():
-            found[name].append(mean_seconds(step, count))
+            found[name].append(mean_seconds(step, BLOCK))
     await_turn(me.arguments.turns, me.rank)
     return found
 
@@ -99,5 +106,7 @@ if library == "attach":
     ddp.shutdown()
 if uses_horovod:
     hvd.shutdown()
+elif library == "bare":
+    bare.close()
 else:
     torch.distributed.destroy_process_group()
