@@ -53,12 +53,12 @@ def counting_messages(fatal=None):
     """Yield a list that gets an entry for each message; this process dies at number ``fatal``."""
     sent, send = [], Links.send
 
-    def counted(links, channel, peer, tag, data):
+    def counted(links, channel, *message):
         if channel != MEMBERSHIP:
             if len(sent) == fatal:
                 die()
             sent.append(channel)
-        return send(links, channel, peer, tag, data)
+        return send(links, channel, *message)
 
     Links.send = counted
     try:
