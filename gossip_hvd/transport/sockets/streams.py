@@ -26,7 +26,6 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
-from operator import attrgetter
 from typing import NamedTuple, Protocol
 
 from gossip_hvd.transport.packet_loss import LossMonitor
@@ -154,7 +153,6 @@ class Connection:
 
     Attributes:
         stalled: whether nothing has arrived for ``timeout`` although frames are unacknowledged.
-        owes_acknowledgment: whether ``resume`` has yet to acknowledge what has arrived.
         emulated: the slow link that its bytes take, if the user asks for one.
     """
 
@@ -175,7 +173,7 @@ class Connection:
         self.stalled, self._timeout = False, timeout
         self.emulated: EmulatedUplink | None = None
         self._quiet = 0.0  # seconds without an arrival, or since an answer became due
-        self._has_read = self.owes_acknowledgment = False
+        self._has_read = self._owes_acknowledgment = False
         self.unacknowledged: deque[_Frame] = deque()
         self.unsent = memoryview(b"")
         self._acknowledged = self._received = 0
@@ -191,7 +189,7 @@ class Connection:
         """
         if self._has_read:
             self._has_read, self._quiet = False, 0.0
-            self.owes_acknowledgment |= self._header is not None
+            self._owes_acknowledgment |= self._header is not None
             return False
         self._quiet += seconds
         if self.stalled or self._quiet < self._timeout:
@@ -214,8 +212,8 @@ class Connection:
         """Write the rest of the current frame, and acknowledge what has been received."""
         if self.unsent:
             self.unsent = self.unsent[self._send(self.unsent) :]
-        if self.owes_acknowledgment and not self.unsent:
-            self.owes_acknowledgment = False
+        if self._owes_acknowledgment and not self.unsent:
+            self._owes_acknowledgment = False
             self.unsent = memoryview(
                 self._channel.encrypt(Header(ACK, 0, 0, self._received, 0).pack())
             )
@@ -269,7 +267,7 @@ class Connection:
         if self._header is not None:
             if self._data is not None:
                 receiver.arrived(self.peer, self._header, self._data)
-            self._received, self.owes_acknowledgment = self._received + 1, True
+            self._received, self._owes_acknowledgment = self._received + 1, True
             self._header, self._data, self._unfilled = None, None, self._start
             return
         start = self._start
@@ -282,7 +280,7 @@ class Connection:
             self._acknowledged, self._unfilled = header.number, start
             return
         if header.channel == PROBE:
-            self._received, self.owes_acknowledgment = self._received + 1, True
+            self._received, self._owes_acknowledgment = self._received + 1, True
             self._unfilled = start
             return
         is_known = header.frame_size in (SHORT_FRAME, FRAME, LONG_FRAME)
@@ -317,13 +315,12 @@ class Peer:
     def write(self) -> bool:
         """Write what the sockets take; returns whether more can be written later."""
         for connection in self.connections.values():
-            if connection.unsent or connection.owes_acknowledgment:
-                connection.resume()
+            connection.resume()
         working = [one for one in self.connections.values() if not one.stalled]
         for queue in filter(None, self._queues):
             large = queue is self._queues[-1]
             _spread(queue, [one for one in working if (one.stream != CONTROL) == large] or working)
-        return bool(working) and (any(self._queues) or any(map(attrgetter("unsent"), working)))
+        return any(one.unsent or any(self._queues) for one in working)
 
     def works(self, stream: int) -> bool:
         """Whether a stream has a connection that is not stalled."""

@@ -246,7 +246,7 @@ class PredictedStep:
         after_root = []
         for run in runs:
             _, state, group = run.trained[0]
-            addresses = _pointers(map(gradients.__getitem__, run.places))
+            addresses = addresses_of(map(gradients.__getitem__, run.places))
             bucket = len(run.trained), run.table, addresses, out.data_ptr()
             lr, decay = group["lr"], group["weight_decay"]
             c = -scale if group.get("maximize") else scale
@@ -268,7 +268,7 @@ class PredictedStep:
             _library().gossip_adam(*arguments)
 
 
-def _pointers(tensors: Iterable[torch.Tensor]) -> bytes:
+def addresses_of(tensors: Iterable[torch.Tensor]) -> bytes:
     """Return the tensors' addresses as an array for C."""
     return array("L", map(torch.Tensor.data_ptr, tensors)).tobytes()
 
@@ -283,7 +283,7 @@ def host_norms(gradients: Sequence[torch.Tensor]) -> list[float]:
     squares = array("d", sizes)
     if library:
         counts, (results, _) = array("L", sizes).tobytes(), squares.buffer_info()
-        library.gossip_squares(len(sizes), _pointers(gradients), counts, results)
+        library.gossip_squares(len(sizes), addresses_of(gradients), counts, results)
     rows = zip(gradients, sizes, squares, strict=True)
     return [math.sqrt(square if size else _square(g).item()) for g, size, square in rows]
 

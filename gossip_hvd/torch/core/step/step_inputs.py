@@ -15,7 +15,14 @@ from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, whole
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
-from gossip_hvd.torch.core.step.predicted_step import Place, Run, Trained, is_elementwise, runs_of
+from gossip_hvd.torch.core.step.predicted_step import (
+    Place,
+    Run,
+    Trained,
+    addresses_of,
+    is_elementwise,
+    runs_of,
+)
 
 Found = dict[int, Trained]
 """By field, this rank's part of the weights and of their state."""
@@ -31,7 +38,7 @@ class _Checked(NamedTuple):
     objects: list[Any]
     ids: list[int]
     tensors: list[torch.Tensor]
-    addresses: list[int]
+    addresses: bytes
 
 
 class StepInputs:
@@ -74,7 +81,7 @@ class StepInputs:
         objects += map(self._groups.get, keys)
         ids = [*keys, *map(id, objects)]
         last = self._checked.get(fields[0])
-        if not (last and last.ids == ids and last.addresses == _addresses(last.tensors)):
+        if not (last and last.ids == ids and last.addresses == addresses_of(last.tensors)):
             self._runs.clear()
             last = self._check(fields, objects, ids)
         self.found.update(last.found)
@@ -94,10 +101,10 @@ class StepInputs:
         for first in [i for i, one in self._checked.items() if one.found.keys() & fields]:
             del self._checked[first]
         if not (self._may_keep and len(found) == len(fields)):
-            return _Checked(found, [], [], [], [])
+            return _Checked(found, [], [], [], b"")
         tensors = [self._parameters[i] for i in fields]
         tensors += [one for one in objects if isinstance(one, torch.Tensor)]
-        self._checked[fields[0]] = _Checked(found, objects, ids, tensors, _addresses(tensors))
+        self._checked[fields[0]] = _Checked(found, objects, ids, tensors, addresses_of(tensors))
         return self._checked[fields[0]]
 
     def _aliases(self, fields: Sequence[int]) -> Found:
@@ -118,7 +125,3 @@ class StepInputs:
             for i, part in zip(holders, parts, strict=True):
                 found[i].state[name] = part.data
         return {i: found[i] for i in fields if i not in refused}
-
-
-def _addresses(tensors: Sequence[torch.Tensor]) -> list[int]:
-    return [*map(torch.Tensor.data_ptr, tensors)]
