@@ -23,7 +23,7 @@ typedef struct {
 #define BUCKET long count, const Piece *pieces, const float *const *gradients, float *results
 
 /* Each operation is a loop over a block that stays in the cache, so memory is read once. */
-enum { BLOCK = 256, LANES = 16 };
+enum { BLOCK = 256, LANES = 16, PAGE = 1024 };
 #define BLOCKS                                                                    \
     const float *gradient;                                                        \
     float *out;                                                                   \
@@ -78,9 +78,11 @@ WITH_FMA void gossip_squares(long count, const float *const *arrays, const long 
         const float *x = arrays[k];
         double sums[LANES] = {0}, total = 0;
         long i = 0;
-        for (; i + LANES <= sizes[k]; i += LANES)
+        for (; i + LANES <= sizes[k]; i += LANES) {
+            __builtin_prefetch(x + i + PAGE, 0, 2); /* The processor's own stops at a page's end. */
             _Pragma("GCC unroll 4") for (long j = 0; j < LANES; j++)
                 sums[j] = __builtin_fma(x[i + j], x[i + j], sums[j]);
+        }
         for (; i < sizes[k]; i++) total += (double)x[i] * x[i];
         for (long j = 0; j < LANES; j++) total += sums[j];
         out[k] = total;

@@ -269,7 +269,7 @@ class Backend:
 
         def finish() -> None:
             if len(views) > 1:
-                compat.copy_all(views, torch.split(flat, [*map(len, views)]))
+                compat.copy_all(views, torch.split(flat, [*map(torch.numel, views)]))
 
         kind = dist.ReduceOp.MAX if op == self.Max else dist.ReduceOp.SUM
         return dist.all_reduce(flat, kind, process_set.group, async_op=True), finish

@@ -75,6 +75,8 @@ class Launched:
         Args:
             in_stream: let the current stream wait for it instead; see ``orders_streams``.
         """
+        if not self.handles:
+            return True
         if self._results is None and self.error is None and self._lock.acquire(blocking=False):
             try:
                 if self._results is None and (in_stream or all(map(horovod.poll, self.handles))):
