@@ -25,7 +25,7 @@ from gossip_hvd.transport.sockets import channel, connect, server
 from gossip_hvd.transport.sockets.connect import BULK_STREAMS, Mesh
 from gossip_hvd.transport.sockets.links import Links, SocketPost
 from gossip_hvd.transport.sockets.server import Server, ask
-from gossip_hvd.transport.sockets.streams import ACK, FRAME, HEARTBEATS, Header
+from gossip_hvd.transport.sockets.streams import ACK, FRAME, HEARTBEATS, LONG_FRAME, Header
 
 JOB = 17
 TWO = View(0, ((0,), (1,)))
@@ -94,6 +94,21 @@ def test_no_message_is_lost_or_doubled_while_connections_break(stack, seed, how)
     assert posted == [(1, one.tobytes()) for one in sent]
     assert relay.broken - before > 10
     assert not any(one.ended(4) for one in ranks)
+
+
+def test_a_zero_copy_send_keeps_its_buffer_until_all_frames_have_arrived(stack) -> None:
+    (receiver, sender), relay = pair(stack)
+    sender.zero_copy = True
+    data = np.random.default_rng(0).integers(0, 256, 3 * LONG_FRAME + 5, np.uint8)
+    buffer = np.zeros_like(data)
+    sent = sender.send(4, 0, 0, data, LONG_FRAME)
+    until([sender], after(0.05))
+    assert not sent.done
+    relay.break_all()
+    received = receiver.receive(4, 1, 0, buffer)
+    until([sender, receiver], lambda: sent.done)
+    assert received.done
+    assert np.array_equal(buffer, data)
 
 
 def connected(stack: ExitStack, streams: int = 1) -> tuple[Links, list[socket.socket]]:

@@ -153,6 +153,11 @@ class Channel:
         """Whether bytes wait here, so that a selector would not report them."""
         return bool(self._incoming.pending or (self._tls and self._tls.pending()))
 
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether ``encrypt`` changes the data."""
+        return bool(self._tls)
+
     def handshake(self) -> None:
         """Authenticate both ends; call it again after BlockingIOError.
 

@@ -218,6 +218,7 @@ class SocketWorld(World):
     def wire(self, number: int | None = None) -> Any:
         refuse_in_child()
         self._mpi.links.far = self.round_trip >= FAR  # Equal on all ranks.
+        self._mpi.links.zero_copy = True  # This job ends if it loses a rank.
         return self._mpi.links.wire(self._channel())
 
     def monitor_packet_loss(self, watch: Watch) -> None:

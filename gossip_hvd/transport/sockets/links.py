@@ -211,6 +211,8 @@ class Links:
         rank: as given.
         timeout: as given.
         far: whether some links of the job are long; equal on all ranks, and None until they agree.
+        zero_copy: whether messages of long frames are sent from the caller's buffer. Not for a job
+            that closes channels or loses peers: only an acknowledgment frees such a buffer.
     """
 
     def __init__(
@@ -218,6 +220,7 @@ class Links:
     ) -> None:
         self.rank, self.timeout = rank, timeout
         self.far: bool | None = None
+        self.zero_copy = False
         self._round_trips: dict[int, float] = {}
         self._emulated: EmulatedUplink | None = None
         self._lock = threading.RLock()
@@ -407,7 +410,8 @@ class Links:
         self, channel: int, peer: int, tag: int, data: Bytes, frame_size: int = FRAME
     ) -> SocketMessage:
         """Start to send a message, in frames of at most that size."""
-        transfer = SocketMessage(data.data)
+        is_zero_copy = self.zero_copy and data.nbytes >= frame_size == LONG_FRAME
+        transfer = SocketMessage(data.data, borrowed=data.nbytes if is_zero_copy else 0)
         with self._lock:
             if peer not in self._ended and not self._channels[channel].closed:
                 sent = self._channels[channel].sent

@@ -1,8 +1,9 @@
 """Carries messages to one peer over several TCP connections, any of which may break.
 
-A message is cut into frames. The sender keeps a copy of each frame until the receiver has
-acknowledged it. If a connection breaks, its unacknowledged frames are sent again on another one.
-Each frame names its message and its offset, so the receiver can ignore duplicates.
+A message is cut into frames. The sender keeps each frame until the receiver has acknowledged it: as
+a copy, or in the buffer of a *zero-copy* message, whose send is complete only then. If a connection
+breaks, its unacknowledged frames are sent again on another one. Each frame names its message and
+its offset, so the receiver can ignore duplicates.
 
 A proxy may acknowledge packets that it never passes on, so TCP's own timeouts are not enough. A
 connection is *stalled* if its frames wait for their acknowledgment and nothing at all arrives on it
@@ -83,11 +84,13 @@ class SocketMessage:
         data: the bytes to send, or the buffer to receive into.
         done: whether it is complete.
         wrong_size: the size of the message that has arrived, if it differs from that of ``data``.
+        borrowed: bytes of a zero-copy send that the receiver has yet to acknowledge.
     """
 
     data: memoryview
     done: bool = False
     wrong_size: int | None = None
+    borrowed: int = 0
 
 
 class Header(NamedTuple):
@@ -124,13 +127,20 @@ class Receiver(Protocol):
 
 
 class _Frame(NamedTuple):
-    """A header and a copy of its data."""
+    """A header and its data, which are a copy unless they lie in the buffer of ``lender``."""
 
     header: Header
-    content: bytes
+    data: bytes | memoryview = b""
+    lender: SocketMessage | None = None
+
+    def release(self) -> None:
+        """Note that the frame has been acknowledged; a zero-copy send ends with its last one."""
+        if self.lender:
+            self.lender.borrowed -= len(self.data)
+            self.lender.done = not self.lender.borrowed
 
 
-_PROBE_FRAME = _Frame(Header(PROBE, 0, 0, 0, 0), Header(PROBE, 0, 0, 0, 0).pack())
+_PROBE_FRAME = _Frame(Header(PROBE, 0, 0, 0, 0))
 
 
 @dataclass(slots=True)
@@ -175,7 +185,7 @@ class Connection:
         self._quiet = 0.0  # seconds without an arrival, or since an answer became due
         self._has_read = self._owes_acknowledgment = False
         self.unacknowledged: deque[_Frame] = deque()
-        self.unsent = memoryview(b"")
+        self.unsent: list[memoryview] = []
         self._acknowledged = self._received = 0
         self._start = self._unfilled = memoryview(bytearray(HEADER.size + PLACE.size))
         self._header: Header | None = None  # of the frame whose data is being read
@@ -204,26 +214,36 @@ class Connection:
         """Start to write a frame; ``resume`` writes what the socket does not take now."""
         if not self.unacknowledged:
             self._quiet = 0.0
-        data = memoryview(self._channel.encrypt(frame.content))
-        self.unsent = data[self._send(data) :]
+        self._write(frame.header.pack(), frame.data)
         self.unacknowledged.append(frame)
 
     def resume(self) -> None:
         """Write the rest of the current frame, and acknowledge what has been received."""
         if self.unsent:
-            self.unsent = self.unsent[self._send(self.unsent) :]
+            self._flush()
         if self._owes_acknowledgment and not self.unsent:
             self._owes_acknowledgment = False
-            self.unsent = memoryview(
-                self._channel.encrypt(Header(ACK, 0, 0, self._received, 0).pack())
-            )
-            self.resume()
+            self._write(Header(ACK, 0, 0, self._received, 0).pack())
 
-    def _send(self, data: bytes | memoryview) -> int:
+    def _write(self, header: bytes, data: bytes | memoryview = b"") -> None:
+        if self._channel.is_encrypted or self.emulated:
+            header, data = self._channel.encrypt(header + data), b""
+        self.unsent = [memoryview(header), memoryview(data)]
+        self._flush()
+
+    def _flush(self) -> None:
+        """Give the socket what it takes of ``unsent``."""
+        unsent, taken = self.unsent, self._send(self.unsent)
+        while unsent and taken >= len(unsent[0]):
+            taken -= len(unsent.pop(0))
+        if taken:
+            unsent[0] = unsent[0][taken:]
+
+    def _send(self, parts: list[memoryview]) -> int:
         if self.emulated:
-            return self.emulated.send(self.socket, data, urgent=self.stream == CONTROL)
+            return self.emulated.send(self.socket, parts[0], urgent=self.stream == CONTROL)
         try:
-            return self.socket.send(data, NO_SIGPIPE)
+            return self.socket.sendmsg(parts, (), NO_SIGPIPE)
         except BlockingIOError:
             return 0
         except OSError:
@@ -276,7 +296,7 @@ class Connection:
             if not 0 <= header.number - self._acknowledged <= len(self.unacknowledged):
                 raise ValueError(f"an acknowledgment of {header.number} frames")
             for _ in range(header.number - self._acknowledged):
-                self.unacknowledged.popleft()
+                self.unacknowledged.popleft().release()
             self._acknowledged, self._unfilled = header.number, start
             return
         if header.channel == PROBE:
@@ -307,7 +327,7 @@ class Peer:
         self._queues: list[deque[_Frame | _Uncut]] = [deque(), deque(), deque()]
 
     def send(self, header: Header, transfer: SocketMessage) -> None:
-        """Queue a message; it is done once all its frames are copied."""
+        """Queue a message; it is done once all its frames are copied, or else acknowledged."""
         if self.loss.lacks_bbr:
             header = header._replace(frame_size=SHORT_FRAME)
         self._queue_of(header).append(_Uncut(header, transfer.data, transfer))
@@ -392,10 +412,11 @@ def _take_frame(queue: deque[_Frame | _Uncut]) -> _Frame:
         return first
     header = first.header
     size = header.frame_size
-    frame = _Frame(header, header.pack() + first.rest[:size])
+    data, transfer = first.rest[:size], first.transfer
+    frame = _Frame(header, data, transfer) if transfer.borrowed else _Frame(header, bytes(data))
     if len(first.rest) > size:
         first.header, first.rest = header._replace(offset=header.offset + size), first.rest[size:]
     else:
-        first.transfer.done = True
+        transfer.done = not transfer.borrowed
         queue.popleft()
     return frame
