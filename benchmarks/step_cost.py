@@ -44,9 +44,13 @@ ROWS = (
     Row("ResNet, 5.9 MB, two ranks a node", "resnet", 16, 48, 2),
 )
 
+OVER_TCP = "Horovod over TCP"
+"""The baseline with the transport of ``attach``; on one host, MPI would use shared memory."""
+
 RUNS: dict[str, dict[str, dict[str, Any]]] = {
     "bare": {"bare": {}},
     "horovod": {"Horovod": {}},
+    "horovod-tcp": {OVER_TCP: {}},
     "gossip": {
         "default": {},
         "PGA": {"method": "gossip_pga", "period": 6},
@@ -64,10 +68,13 @@ def measure(rows: Sequence[Row], blocks: int) -> list[dict[str, Any]]:
     size = rows[0].node_size
     models = json.dumps([(row.kind, row.width, row.warm_up) for row in rows])
     entries = []
-    for library, runs in RUNS.items():
+    for job, runs in RUNS.items():
+        library, _, transport = job.partition("-")
         words = "--library", library, "--runs", json.dumps(runs), "--models", models
         env = {"GOSSIP_HVD_NODE_SIZE": f"{size}"}
-        contender = Contender(library, "step_cost", (*words, "--blocks", f"{blocks}"), env)
+        if transport:
+            env["OMPI_MCA_btl"] = f"self,{transport}"
+        contender = Contender(job, "step_cost", (*words, "--blocks", f"{blocks}"), env)
         entries.append((Bench(1, 2 * size, None), contender))
     found: list[dict[str, Any]] = [{"title": row.title} for row in rows]
     for ranks in in_turns(entries, timeout=3600):
@@ -77,16 +84,18 @@ def measure(rows: Sequence[Row], blocks: int) -> list[dict[str, Any]]:
 
 
 def table(rows: Sequence[Mapping[str, Any]]) -> str:
-    """Return milliseconds for the baselines, and our ratios to Horovod in the same turn."""
-    timed, compared = ("alone", "Horovod", "DDP", "default"), ("bare", *RUNS["gossip"], "attach")
+    """Return milliseconds for the baselines, and our ratios to them in the same turn."""
+    timed = "alone", "Horovod", "DDP", "default"
+    pairs = [(name, "Horovod") for name in ("bare", *RUNS["gossip"], "attach")]
+    pairs += [("attach", OVER_TCP), ("default", "DDP"), ("attach", "DDP")]
     lines = []
     for row in rows:
         cells = [f"{1e3 * median(row[name]):.0f}" for name in timed]
-        for name in compared:
-            low, middle, high = np.percentile(np.divide(row[name], row["Horovod"]), [25, 50, 75])
+        for name, baseline in pairs:
+            low, middle, high = np.percentile(np.divide(row[name], row[baseline]), [25, 50, 75])
             cells.append(f"{middle:.2f} ±{(high - low) / 2:.2f}")
         lines.append([row["title"], *cells])
-    return markdown(["model", *timed, *(f"{name} ÷ Horovod" for name in compared)], lines)
+    return markdown(["model", *timed, *map(" ÷ ".join, pairs)], lines)
 
 
 def main() -> str | None:

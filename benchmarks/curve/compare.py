@@ -49,6 +49,7 @@ ROWS = {
 }
 
 ON_REQUEST = {
+    "batches": Case("backward", Point(2500, 0.2, 34_000_000, 300)),
     "slow-four": Case("backward", ROWS["slow"].point, hosts=4),
     "one-peer-one-rank": Case("awc-one-peer", ROWS["one-peer"].point, hosts=4),
     "launch-long": Case("elastic-backward", ROWS["long"].point),
