@@ -209,6 +209,11 @@ class Model:
         ):
             log.warning("gossip_hvd: %s", sentence)
 
+    @property
+    def batch_bytes(self) -> int:
+        """See ``transport/batching.py``; 0 if the user has chosen the size of messages."""
+        return 0 if self.options.chunk_bytes or self.options.asks else self.session.batch_bytes
+
     def _engine(self, layout: Layout, memory: Memory, progress: ThreadProgress | None) -> Engine:
         chosen = self.options
         is_plain_gossip = not (why_it_blocks(self.method) or self.method.needs.replicated)
@@ -231,6 +236,7 @@ class Model:
                 sharded=cluster if self.sharded else None,
                 report_transfer=report_transfer_once,
                 bucket=bucket_bytes(layout.nbytes) if has_buckets else 0,
+                batch=2 * self.batch_bytes,  # A batch's last bucket may exceed it.
             )
 
         asked, tuner = Choice(of_method(chosen.timing), chosen.wire_dtype), None

@@ -180,7 +180,8 @@ class Flight:
 
     def _admit_ready_chunks(self) -> None:
         if self.ready and self.ready.fields:
-            for batch in self.ready.batches(math.inf if self._device else BATCH):
+            nbytes = math.inf if self._device else max(BATCH, self.spec.ctx.batch)
+            for batch in self.ready.batches(nbytes):
                 self._admit_chunks(batch, self.ready.source)
                 self._advance()
 

@@ -280,7 +280,9 @@ class StageRun:
         if messages := [
             message for state in states for message in self._messages_to_receive(state)
         ]:
-            self.exchange.receive(messages)
+            # Predictions are adjacent at their sender too, while weights lie anywhere.
+            are_predicted = self._spec.predicted and self._outbox.late
+            self.exchange.receive(messages, self._spec.ctx.batch if are_predicted else 0)
 
     def _request_and_send(self, states: Sequence[ChunkState]) -> Final:
         """Request and send chunks whose values the host can read."""

@@ -34,6 +34,7 @@ from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import AUTO
 from gossip_hvd.transport import Mail, Wire
+from gossip_hvd.transport.batching import measure_batch_bytes
 from gossip_hvd.transport.emulated import EmulatedLink, EmulatedWire
 from gossip_hvd.transport.mpi import MpiWire
 from gossip_hvd.transport.world import SHUTDOWN, Part, World
@@ -101,6 +102,7 @@ class Session:
             has loaded others since; None without such a broadcast, and once training begins.
         error_at_the_end: what ``shutdown`` raises after it has ended the job.
         checkpoint_joins: see ``checkpoint/joining.py``; None until it is needed.
+        batch_bytes: see ``transport/batching.py``; measured when the first model is made.
     """
 
     world: World
@@ -135,6 +137,7 @@ class Session:
     replaced_by: Callable[[], int | None] | None = None
     error_at_the_end: Exception | None = None
     checkpoint_joins: Any = None
+    batch_bytes: int = 0
 
     def __post_init__(self) -> None:
         self.sample_weight.nodes = self.cluster.nodes
@@ -295,6 +298,7 @@ class Session:
         if self.reports is None:
             post, ranks = self.world.post(), range(self.world.size)
             self.reports = Reports(post, self.world.rank, lambda: ranks)
+            self.batch_bytes = measure_batch_bytes(self.world, self.cluster, wire)
 
         def make(
             make_context: MakeContext, memory: Memory, *, sharded: bool, **options: Any

@@ -30,10 +30,17 @@ from gossip_hvd.failures.deadlock import OWN_DECISION
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.backlog import Backlog
 from gossip_hvd.transport.flows import REST, Flows, Piece
-from gossip_hvd.transport.messages import MAX_FUSED_PARTS, Expected, PlannedFusion, fuse, fuse_small
+from gossip_hvd.transport.messages import (
+    MAX_FUSED_PARTS,
+    Expected,
+    PlannedFusion,
+    fuse,
+    fuse_adjacent,
+    fuse_small,
+)
 from gossip_hvd.transport.messages import Message as Message
 from gossip_hvd.transport.recorder import Recorder
-from gossip_hvd.transport.traffic import Traffic
+from gossip_hvd.transport.traffic import MIN_PIECES, Traffic
 
 KINDS = {"data": 0, "request": 1, "note": 2, "gather": 3, "vote": 4, "answer": 5, "again": 6}
 SLOTS = 4
@@ -134,12 +141,20 @@ class Exchange:
             self._post_request_receive(peer)
         self._record("post", flight, stage)
 
-    def receive(self, messages: Iterable[Message]) -> None:
-        """Request these messages, as fast as flow control allows."""
+    def receive(self, messages: Iterable[Message], batch: int = 0) -> None:
+        """Request these messages, as fast as flow control allows.
+
+        Up to ``batch`` bytes that are adjacent in memory travel as one piece, unless the link has
+        become slow.
+        """
         messages = self._incoming_groups.add(messages)
+        uncut = min(batch, self._link.window // MIN_PIECES) if batch and self._fused_bytes else 0
+        if uncut:
+            messages = fuse_adjacent(messages, uncut)
         for message in fuse_small(messages, self._fused_bytes) if self._fused_bytes else messages:
             self._incoming.register(message)
-            self._incoming.enqueue(message, REST if message.count > 1 else None)
+            is_whole = message.count > 1 or message.data.size < uncut
+            self._incoming.enqueue(message, REST if is_whole else None)
         self._incoming.start_pieces(self._request_piece)
 
     def send(self, messages: Iterable[Message]) -> None:

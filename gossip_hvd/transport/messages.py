@@ -1,8 +1,9 @@
 """A message between two ranks, and the fusion of small messages into one.
 
-Small messages between two ranks are fused, since a message costs more than their copies. The
-receiver decides which ones, and its request names them all. A sender that does not wait for the
-request must know the groups beforehand (``PlannedFusion``). No value depends on this.
+Small messages between two ranks are fused, since a message costs more than their copies. On a fast
+link so are large ones that are adjacent in memory, which need no copy. The receiver decides which
+ones, and its request names them all. A sender that does not wait for the request must know the
+groups beforehand (``PlannedFusion``). No value depends on this.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 import numpy as np
+from numpy.lib.stride_tricks import as_strided
 
 from gossip_hvd.buffer.memory import Bytes
 
@@ -75,6 +77,7 @@ class FusedMessage(Message):
     """Carries whole messages of one peer, end to end, under the tag of the first."""
 
     content: Sequence[Message]
+    is_copy: bool  # or else ``data`` is the memory of the parts
 
     @property
     def parts(self) -> Sequence[Message]:
@@ -85,12 +88,13 @@ class FusedMessage(Message):
         """Pack the parts into one buffer."""
         for part in self.content:
             part.before_send()
-        np.concatenate([part.data for part in self.content], out=self.data)
+        if self.is_copy:
+            np.concatenate([part.data for part in self.content], out=self.data)
 
     def after_receive(self) -> None:
         """Copy the received bytes into the parts."""
         stop = 0
-        for part in self.content:
+        for part in self.content if self.is_copy else ():
             start, stop = stop, stop + part.data.size
             part.data[...] = self.data[start:stop]
 
@@ -100,17 +104,45 @@ def fuse(parts: Sequence[Message]) -> Message:
     first = parts[0]
     if len(parts) == 1:
         return first
-    sizes = [part.data.size for part in parts]
-    room = np.empty(sum(sizes), np.uint8)
-    fused = FusedMessage(first.peer, first.tag, room, first.chunk_index, content=parts)
+    size = sum([part.data.size for part in parts])
+    is_copy = not all(map(_are_adjacent, parts, parts[1:]))
+    data = np.empty(size, np.uint8) if is_copy else as_strided(first.data, (size,), (1,))
+    fused = FusedMessage(
+        first.peer, first.tag, data, first.chunk_index, content=parts, is_copy=is_copy
+    )
     fused.count, fused.position = len(parts), first.position
     return fused
 
 
-def fuse_small(messages: Iterable[Message], largest: int) -> list[Message]:
+def fuse_adjacent(messages: Iterable[Message], largest: int) -> list[Message]:
+    """Fuse the messages of a peer that follow each other in memory, up to ``largest`` bytes."""
+    runs: list[list[Message]] = []
+    free = 0
+    for message in sorted(messages, key=_address_of):
+        fits = runs and message.data.size <= free and len(runs[-1]) < MAX_FUSED_PARTS
+        if not (fits and _are_adjacent(runs[-1][-1], message)):
+            runs.append([])
+            free = largest
+        runs[-1].append(message)
+        free -= message.data.size
+    return [*map(fuse, reversed(runs))]  # Backward finishes a model from its end.
+
+
+def _are_adjacent(first: Message, second: Message) -> bool:
+    if first.peer != second.peer or first.data.base is not second.data.base:
+        return False
+    return _address_of(first) + first.data.size == _address_of(second)
+
+
+def _address_of(message: Message) -> int:
+    address: int = message.data.ctypes.data
+    return address
+
+
+def fuse_small(messages: Sequence[Message], largest: int) -> list[Message]:
     """Fuse the small messages of each peer, up to ``largest`` bytes; keep the others."""
-    sized = [(message, message.peer, message.data.size) for message in messages]
-    return [fuse(parts) for parts in _groups(sized, largest)]
+    sized = [(one, one.peer, one.data.size) for one in messages if one.count == 1]
+    return [*(one for one in messages if one.count > 1), *map(fuse, _groups(sized, largest))]
 
 
 class PlannedFusion:

@@ -1,5 +1,9 @@
-"""Importing this lets a test's tiny model stand for a large one, whose steps are predicted."""
+"""Importing this lets a test's tiny model stand for a large one, whose steps are predicted.
+
+Its buckets leave one by one, as they do on a slow link, and not in one batch after backward.
+"""
 
 from gossip_hvd.engine import backward
+from gossip_hvd.transport import batching
 
-backward.MIN_PREDICTED = 0
+backward.MIN_PREDICTED = batching.MAX_BATCH = 0

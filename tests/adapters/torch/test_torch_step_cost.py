@@ -204,21 +204,22 @@ def test_a_small_late_gradient_that_holds_back_its_bucket_is_reported(rank: Rank
 @on_ranks([Job(2)])
 def test_a_hook_may_offload_gradients_that_have_yet_to_be_predicted(rank: Rank) -> None:
     def train(timing):
-        def offload(source, parameters, averaged):  # the earliest time at which a hook could
-            fields = add(source, parameters, averaged)
+        def offload(source):  # the earliest time at which a hook could
+            parameters = source._batch.parameters
+            fields = release(source)
             for parameter in parameters:
                 offloaded[parameter] = parameter.grad.clone()
                 parameter.grad.data = torch.empty(0)
             return fields
 
         torch.manual_seed(0)
-        model, offloaded, add = ThinResNet(3).eval(), {}, Predictions.add
+        model, offloaded, release = ThinResNet(3).eval(), {}, Predictions.release
         model.batch[0].add_(rank.rank / 10)
         optimizer = distributed(model, timing=timing)
         for _ in range(4):
             step(model, optimizer)
         optimizer.zero_grad()
-        with mock.patch.object(Predictions, "add", offload):
+        with mock.patch.object(Predictions, "release", offload):
             model(*model.batch).backward()
         assert bool(offloaded) == (timing == "backward")
         for parameter, gradient in offloaded.items():

@@ -116,8 +116,8 @@ class Training:
 
     def ready(self, parameters: Sequence[torch.Tensor], averaged: Callable[[], bool]) -> None:
         """The round may send the chunks of these gradients, once the node has averaged them."""
-        if self._early:
-            self.model.ready(self._early.add(parameters, averaged), self._early)
+        if self._early and self._early.hold(parameters, averaged) >= self.model.batch_bytes:
+            self.model.ready(self._early.release(), self._early)
 
     def reducing(self) -> None:
         """This rank's gradients are on their way to the node; before any wait."""
@@ -136,6 +136,8 @@ class Training:
 
     def reduced(self) -> None:
         """The node has averaged its gradients."""
+        if self._early and self._early.is_holding:
+            self.model.ready(self._early.release(), self._early)
         self.model.end_of_backward()
         if self._early:
             self._early.end(self.model.engine.unsent_bytes)

@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 import math
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import astuple, replace
 
 import numpy as np
@@ -122,9 +122,9 @@ class Predictions(ReadyGradients):
         parameter = self._parameters[min(self._norms)]
         return parameter.grad is gradient and bool(self._memory.part(parameter, gradient).any())
 
-    def add(self, parameters: Iterable[torch.Tensor], averaged: Callable[[], bool]) -> list[int]:
+    def release(self) -> list[int]:
         """Keep aliases, since a hook may assign to ``grad.data`` before the C loops read it."""
-        fields = super().add(parameters, averaged)
+        fields = super().release()
         for field in fields:
             self._gradients[field] = self._gradients[field].data
         return fields
@@ -132,9 +132,9 @@ class Predictions(ReadyGradients):
     def accepts(self, field: int) -> bool:
         """Whether its step can be predicted, and the gradient so far is of the usual size."""
         trust, nbytes = self.trust, self._nbytes[field]
-        if not (bucket := self._buckets[field]).has_inputs:
-            bucket.has_inputs = True
-            self._find_inputs(bucket.fields)
+        if not (batch := self._batches[field]).has_inputs:
+            batch.has_inputs = True
+            self._find_inputs(batch.fields)
         if field not in self._tensors.found:
             self._refused[UNPREDICTABLE] += nbytes
             return False
@@ -146,7 +146,7 @@ class Predictions(ReadyGradients):
         return usual and trust.regular >= trust.needed
 
     def _find_inputs(self, fields: list[int]) -> None:
-        """Look up all that the step of a bucket reads, and on the host measure its gradients."""
+        """Look up all that the step of a batch reads, and on the host measure its gradients."""
         fields = self._tensors.look_up(fields)
         if self._device is None:
             norms = host_norms([*map(self._gradients.__getitem__, fields)])
@@ -185,14 +185,17 @@ class Predictions(ReadyGradients):
         spread = measured[:: max(1, len(measured) // PROBED)]
         firsts = {id(found[i].group): i for i in measured}
         self._probes = {}
-        if self.trust.scale == 1:  # Otherwise all gradients are measured again.
-            self._left = [*self._gradients], [*map(weakref.ref, self._whole)], self._versions
         for i in self._in_turn(sorted({*spread, *firsts.values()})):
             one = found[i].inputs(self._gradients[i], 0, VALUES).copied()
             self._probes[i] = one._replace(gradient=one.gradient.clone(), group=cloned(one.group))
         self._awaits_step, self._scale = True, None
         super().end(unsent_bytes)
         self._tensors.end()
+
+    def _note_changes(self) -> None:
+        """Gossip repeats no round, so ``before_step`` alone looks for changed gradients."""
+        if self.trust.scale == 1:  # Otherwise all gradients are measured again.
+            self._left = [*self._gradients], [*map(weakref.ref, self._whole)], self._versions
 
     def _in_turn(self, fields: list[int]) -> list[int]:
         """All of them, until the loop has proved regular; then other ones in each step."""

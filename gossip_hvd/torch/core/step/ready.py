@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
 from operator import attrgetter, is_
 from typing import Any, NamedTuple
 
@@ -29,14 +28,28 @@ GROUPS = 8
 """On a GPU a model is cut into at least so many groups, unless they would be very small."""
 
 
-@dataclass(slots=True)
-class Bucket:
-    """Fields whose gradients the node averages by one operation; ``poll`` says if it is over."""
+class Batch:
+    """Buckets that a round gets together; only on a fast link are there several.
 
-    fields: list[int]
-    poll: Callable[[], bool]
-    is_averaged: bool = False
-    has_inputs: bool = False  # whether a prediction has looked up its tensors
+    Attributes:
+        parameters: of all buckets, in the order of backward.
+        nbytes: of their fields.
+        polls: for each bucket that may still be under way, tells whether the node has averaged it.
+        fields: those that can be read; known once the batch is released.
+        has_inputs: whether a prediction has looked up their tensors.
+    """
+
+    def __init__(self) -> None:
+        self.parameters: list[torch.Tensor] = []
+        self.polls: list[Callable[[], bool]] = []
+        self.fields: list[int] = []
+        self.nbytes, self.has_inputs = 0, False
+
+    def is_averaged(self) -> bool:
+        """Return whether the node has averaged all its gradients."""
+        while self.polls and self.polls[-1]():
+            self.polls.pop()
+        return not self.polls
 
 
 class ChunkContent(NamedTuple):
@@ -119,11 +132,13 @@ class ReadyGradients:
         self._gradients: dict[int, torch.Tensor] = {}  # this rank's part of each, by field
         self._whole: list[torch.Tensor] = []  # the program's tensors, in the same order
         self._versions: list[int] = []  # of those, when they were added
-        self._buckets: dict[int, Bucket] = {}  # by field
+        self._batch = Batch()  # not released yet
+        self._batches: dict[int, Batch] = {}  # by field
         self._contents: dict[tuple[int, int], ChunkContent] = {}  # by the chunk's addresses
         self._nbytes = [field.nbytes for field in memory.layout.fields]
         self._device = memory if isinstance(memory, DeviceMemory) else None
         self._events: GradientEvents | None = None  # during backward on a GPU
+        self._bytes_by_id = Counter(dict(zip(map(id, parameters), self._nbytes, strict=True)))
         self._retried = False
         self._refused: Counter[str] = Counter()  # bytes that were ready and not sent, by cause
         self.intact, self.blocked_by = True, ""
@@ -131,11 +146,26 @@ class ReadyGradients:
     def begin(self) -> None:
         """A backward begins that ends with a reduction; the last one may have raised."""
         self._retried, self.intact = bool(self._gradients), False
+        self._batch = Batch()
 
-    def add(self, parameters: Iterable[torch.Tensor], averaged: Callable[[], bool]) -> list[int]:
-        """These gradients are final once ``averaged()``; returns the fields that can be read."""
+    def hold(self, parameters: Sequence[torch.Tensor], averaged: Callable[[], bool]) -> int:
+        """Add gradients that are final once ``averaged()`` to the batch; return its bytes."""
+        batch = self._batch
+        batch.parameters += parameters
+        batch.polls.append(averaged)
+        batch.nbytes += sum(map(self._bytes_by_id.__getitem__, map(id, parameters)))
+        return batch.nbytes
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether the batch has a bucket."""
+        return bool(self._batch.polls)
+
+    def release(self) -> list[int]:
+        """End the batch, and return those of its fields that can be read."""
+        batch, self._batch = self._batch, Batch()
         memory, known, new = self._memory, self._gradients, dict[int, Any]()
-        for parameter in parameters:
+        for parameter in batch.parameters:
             i, gradient = self._fields.get(id(parameter)), parameter.grad
             if not (i is None or gradient is None or i in known or gradient.is_sparse):
                 new[i] = gradient
@@ -145,11 +175,11 @@ class ReadyGradients:
         known.update(parts)
         self._whole += new.values()
         self._versions += map(attrgetter("_version"), new.values())
-        fields = [*new]
-        self._buckets.update(dict.fromkeys(fields, Bucket(fields, averaged)))
+        fields = batch.fields = [*new]
+        self._batches.update(dict.fromkeys(fields, batch))
         if self._device:
             self._events = self._events or GradientEvents(self._device, self._measure)
-            self._events.add(fields, averaged)
+            self._events.add(fields, batch.is_averaged)
         return fields
 
     def end(self, unsent_bytes: int) -> None:
@@ -157,15 +187,19 @@ class ReadyGradients:
         if self._device:  # The program must neither change nor free what is still being read.
             self._device.streams.join()
             self._events = None
-        unchanged = self._are_unchanged(self._gradients, self._whole, self._versions)
-        self.intact = unchanged and not self._retried
+        self._note_changes()
         nbytes, refused = self._nbytes, self._refused
         if len(self._gradients) < len(nbytes):
             refused[NOT_READY] = sum(n for i, n in enumerate(nbytes) if i not in self._gradients)
         blocked = refused and 2 * max(refused.total(), unsent_bytes) > sum(nbytes)
         self.blocked_by = refused.most_common(1)[0][0] if blocked else ""
-        self._gradients, self._buckets, self._retried, self._refused = {}, {}, False, Counter()
+        self._gradients, self._batches, self._retried, self._refused = {}, {}, False, Counter()
         self._whole, self._versions = [], []
+
+    def _note_changes(self) -> None:
+        """Find out whether the round must be repeated, since a gradient has changed."""
+        unchanged = self._are_unchanged(self._gradients, self._whole, self._versions)
+        self.intact = unchanged and not self._retried
 
     def _are_unchanged(self, fields: Iterable[int], known: list[Any], versions: list[int]) -> bool:
         """Return whether these fields still have the known gradients, in these versions."""
@@ -186,10 +220,8 @@ class ReadyGradients:
         """See ``Source``."""
         if self._device:
             return (events := self._events) is not None and events.is_complete(field)
-        if (bucket := self._buckets.get(field)) is None:
-            return False
-        bucket.is_averaged = bucket.is_averaged or bucket.poll()
-        return bucket.is_averaged
+        batch = self._batches.get(field)
+        return batch is not None and (not batch.polls or batch.is_averaged())
 
     def accepts(self, field: int) -> bool:
         """All that is ready."""
