@@ -39,6 +39,7 @@ from gossip_hvd.buffer import device, layout
 from gossip_hvd.engine import progress, rounds
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.reduction import reduction
+from gossip_hvd.transport import batching
 from gossip_hvd.transport.exchange import Exchange
 from gpu.gpt2 import Gpt2
 from gpu.stand_in import LazyStream, a_card
@@ -46,6 +47,7 @@ from gpu.values import OPTIONS
 
 LIMITS = [
     (device, "BATCH"),
+    (batching, "MAX_BATCH"),
     *((layout, name) for name in ("LARGE", "CLUSTER", "MIN_BUCKET", "MAX_BUCKET")),
     *((reduction, name) for name in ("BUCKET", "MAX_BUCKET")),
     (rounds, "LARGE_IF_ROUNDED"),
