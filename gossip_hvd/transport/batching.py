@@ -23,7 +23,7 @@ from gossip_hvd.transport.world import World
 log = logging.getLogger("gossip_hvd")
 
 BATCH_SECONDS = 0.01
-"""The longest time that a batch takes on the link, and so the most overlap that a step loses."""
+"""The time that a batch takes on the link as measured; its last bucket may add to that."""
 
 MIN_PROBE, MIN_BATCH, MAX_BATCH = 1 << 13, 1 << 21, 1 << 23
 """Bytes. A slow link fails a small probe, even if it lets a short burst pass."""
