@@ -211,7 +211,7 @@ class Model:
 
     @property
     def batch_bytes(self) -> int:
-        """See ``transport/batching.py``; 0 if the user has chosen the size of messages."""
+        """See ``job/batching.py``; 0 if the user has chosen the size of messages."""
         return 0 if self.options.chunk_bytes or self.options.asks else self.session.batch_bytes
 
     def _engine(self, layout: Layout, memory: Memory, progress: ThreadProgress | None) -> Engine:

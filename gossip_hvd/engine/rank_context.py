@@ -63,7 +63,7 @@ class RankContext:
         saved_chunk: bytes in memory of the largest chunk, if a resumed job had smaller ones.
         bucket: bytes up to which neighbouring fields share a chunk; 0 for the layout's grains.
             Only for methods that can send predictions; ignored where values depend on the chunks.
-        batch: the most bytes that a fast link gets in one piece; see ``transport/batching.py``.
+        batch: the most bytes that a fast link gets in one piece; see ``job/batching.py``.
         large: bytes from which a field has chunks of its own in a mean.
         largest_in_mean: bytes in memory to which the chunks of such a field are cut.
         interleaved: whether the parts of a mean are interleaved in stripes of that size.

@@ -23,6 +23,7 @@ from gossip_hvd.job.agreement import (
     require_agreement,
     require_success,
 )
+from gossip_hvd.job.batching import measure_batch_bytes
 from gossip_hvd.job.machine_speeds import MachineSpeed
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.job.reports import Reports
@@ -34,7 +35,6 @@ from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import AUTO
 from gossip_hvd.transport import Mail, Wire
-from gossip_hvd.transport.batching import measure_batch_bytes
 from gossip_hvd.transport.emulated import EmulatedLink, EmulatedWire
 from gossip_hvd.transport.mpi import MpiWire
 from gossip_hvd.transport.world import SHUTDOWN, Part, World
@@ -102,7 +102,7 @@ class Session:
             has loaded others since; None without such a broadcast, and once training begins.
         error_at_the_end: what ``shutdown`` raises after it has ended the job.
         checkpoint_joins: see ``checkpoint/joining.py``; None until it is needed.
-        batch_bytes: see ``transport/batching.py``; measured when the first model is made.
+        batch_bytes: see ``job/batching.py``; measured when the first model is made.
     """
 
     world: World

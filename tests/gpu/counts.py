@@ -37,9 +37,9 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import gossip_hvd
 from gossip_hvd.buffer import device, layout
 from gossip_hvd.engine import progress, rounds
+from gossip_hvd.job import batching
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.reduction import reduction
-from gossip_hvd.transport import batching
 from gossip_hvd.transport.exchange import Exchange
 from gpu.gpt2 import Gpt2
 from gpu.stand_in import LazyStream, a_card

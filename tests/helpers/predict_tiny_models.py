@@ -4,6 +4,6 @@ Its buckets leave one by one, as they do on a slow link, and not in one batch af
 """
 
 from gossip_hvd.engine import backward
-from gossip_hvd.transport import batching
+from gossip_hvd.job import batching
 
 backward.MIN_PREDICTED = batching.MAX_BATCH = 0

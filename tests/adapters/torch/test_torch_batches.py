@@ -10,8 +10,7 @@ from rank import Rank
 from ranks import Job, on_ranks
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.job import session
-from gossip_hvd.transport import batching
+from gossip_hvd.job import batching, session
 from gossip_hvd.transport.estimator import LinkEstimator
 
 LAYER = 4 * 200 * 200
