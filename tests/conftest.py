@@ -6,6 +6,7 @@ import ctypes
 import gc
 import os
 import re
+import time
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -45,12 +46,23 @@ WHOLE = (
 OF_LAUNCHERS = ("OMPI_COMM_WORLD_SIZE", "OMPI_UNIVERSE_SIZE", "PMIX_NAMESPACE")
 """Variables that Open MPI sets in its ranks, also in a process that has started it by itself."""
 
+STARTED = time.monotonic()
+
 JOB = re.compile(r"(\d+)x\w+-(?:node|world)(-tensorflow|-keras-torch)?(?:-sites-\S+)?\]$")
 """Matches the end of a test's id. Its groups, the ranks and the adapter, identify a launch."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--part", choices=parts.PARTS, help="see tests/helpers/parts.py; default: all")
+    parser.addoption("--time-limit", type=float, help="seconds after which the rest is skipped")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Start no test after ``--time-limit``; the summary says how many were left out."""
+    limit = item.config.getoption("time_limit")
+    if limit is not None and time.monotonic() > STARTED + limit:
+        pytest.skip("NOT RUN: the time limit has passed")
 
 
 def pytest_configure(config: pytest.Config) -> None:

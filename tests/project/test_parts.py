@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
+
 import parts
+import pytest
 from launch import ROOT
 
 IS_SLOW = {
@@ -25,7 +30,7 @@ def test_ci_runs_both_parts_and_they_have_every_test_once():
     main, rest = (parts.choose(part, IS_SLOW, DURATIONS) for part in ("main", "rest"))
     assert sorted([*main, *rest]) == sorted(IS_SLOW)
     lines = (ROOT / ".ci" / "run").read_text().splitlines()
-    targets = next(line for line in lines if line.startswith("make ")).split()
+    targets = " ".join(line for line in lines if line.startswith("make ")).split()
     assert {"test", "test-rest"} <= set(targets)
 
 
@@ -33,3 +38,12 @@ def test_the_whole_programs_exist():
     functions = [name for name in parts.stored_durations() if parts.is_defined(name)]
     for program in parts.WHOLE_PROGRAMS:
         assert any(function.endswith(program) for function in functions), program
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seconds", "expected"), [(0, "NOT RUN"), (3600, "1 passed")])
+def test_a_time_limit_reports_what_it_leaves_out(seconds, expected):
+    test = f"{__file__}::test_the_whole_programs_exist"
+    command = [sys.executable, "-m", "pytest", f"--time-limit={seconds}", test]
+    environment = {**os.environ, "GOSSIP_TESTS_COLD": "1"}
+    assert expected in subprocess.check_output(command, cwd=ROOT, env=environment, text=True)
