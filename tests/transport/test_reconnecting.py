@@ -25,7 +25,14 @@ from gossip_hvd.transport.sockets import channel, connect, server
 from gossip_hvd.transport.sockets.connect import BULK_STREAMS, Mesh
 from gossip_hvd.transport.sockets.links import Links, SocketPost
 from gossip_hvd.transport.sockets.server import Server, ask
-from gossip_hvd.transport.sockets.streams import ACK, FRAME, HEARTBEATS, LONG_FRAME, Header
+from gossip_hvd.transport.sockets.streams import (
+    ACK,
+    FRAME,
+    HEARTBEATS,
+    LONG_FRAME,
+    SHORT_FRAME,
+    Header,
+)
 
 JOB = 17
 TWO = View(0, ((0,), (1,)))
@@ -119,6 +126,17 @@ def connected(stack: ExitStack, streams: int = 1) -> tuple[Links, list[socket.so
             peers.append(stack.enter_context(socket.create_connection(one.getsockname())))
             links.add(1, one.accept()[0], stream)
     return links, peers
+
+
+@pytest.mark.parametrize(
+    ("frame_size", "nbytes", "limit"),
+    [(SHORT_FRAME, FRAME, SHORT_FRAME), (FRAME, 1, FRAME), (LONG_FRAME, 3 * FRAME, 3 * FRAME)],
+)
+def test_the_kernel_takes_one_frame_ahead(stack, frame_size, nbytes, limit) -> None:
+    links, _ = connected(stack)
+    links.send(4, 1, 0, np.zeros(nbytes, np.uint8), frame_size)
+    own = links._peers[1].connections[0].socket
+    assert own.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT) == limit
 
 
 def test_a_late_duplicate_does_not_touch_a_buffer_that_was_returned(stack) -> None:

@@ -227,10 +227,10 @@ def test_a_message_that_its_socket_does_not_take_wakes_an_idle_thread() -> None:
         assert not idle.is_alive()
 
 
-@pytest.mark.parametrize(("far", "frames"), [(False, 3), (True, 17), (None, 17)])
+@pytest.mark.parametrize(("far", "frames"), [(False, 3), (True, 65), (None, 65)])
 def test_a_round_has_long_frames_only_on_links_without_latency(links, far, frames) -> None:
     links[0].far = far
-    data = np.random.default_rng(0).integers(0, 256, (2 << 20) + 5, np.uint8)
+    data = np.random.default_rng(0).integers(0, 256, (8 << 20) + 5, np.uint8)
     links[0].wire(5).send(1, 7, data)
     received = links[1].wire(5).receive(0, 7, buffer := np.zeros_like(data))
     while not received.done:

@@ -52,6 +52,9 @@ NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
 READ = 1 << 16
 """Encrypted bytes that one system call reads at most."""
 
+WRITE = 1 << 17
+"""Bytes that are encrypted at once."""
+
 
 class Endpoint(NamedTuple):
     """Where a rank accepts calls.
@@ -153,11 +156,6 @@ class Channel:
         """Whether bytes wait here, so that a selector would not report them."""
         return bool(self._incoming.pending or (self._tls and self._tls.pending()))
 
-    @property
-    def is_encrypted(self) -> bool:
-        """Whether ``encrypt`` changes the data."""
-        return bool(self._tls)
-
     def handshake(self) -> None:
         """Authenticate both ends; call it again after BlockingIOError.
 
@@ -182,14 +180,17 @@ class Channel:
         """Go on without TLS; both ends must do so at the same point of their conversation."""
         self._tls = None
 
-    def encrypt(self, data: bytes) -> bytes:
-        """Return what must be written to the socket next, for the other end to receive ``data``."""
+    def encrypt(self, *parts: bytes | memoryview) -> Sequence[bytes | memoryview]:
+        """Return what must be written to the socket next, for the other end to receive these."""
         if not self._tls:
-            return data
-        rest = memoryview(data)
-        while rest:
-            rest = rest[self._tls.write(rest) :]
-        return self._outgoing.read()
+            return parts
+        records = []
+        for part in parts:
+            rest = memoryview(part)
+            while rest:  # OpenSSL's buffer never shrinks, so it is emptied often.
+                rest = rest[self._tls.write(rest[:WRITE]) :]
+                records.append(self._outgoing.read())
+        return records
 
     def recv_into(self, buffer: memoryview, from_socket: bool = True) -> int:
         """Receive as a socket does, and decrypt; without ``from_socket``, only buffered bytes."""
@@ -210,7 +211,7 @@ class Channel:
 
     def queue(self, data: bytes) -> None:
         """Add data to what ``flush`` sends."""
-        self._unsent += self.encrypt(data)
+        self._unsent += b"".join(self.encrypt(data))
 
     def flush(self) -> None:
         """Send what is queued; call it again after BlockingIOError."""

@@ -50,6 +50,9 @@ CONTROL_TIMEOUT, BULK_TIMEOUT = 0.6, 3.0
 CHECK_INTERVAL = 0.25
 """Seconds between two checks of the connections' progress."""
 
+ZERO_COPY = 1 << 20
+"""Bytes from which a copy of a message costs more than the wait for its acknowledgment."""
+
 RECENT = 0.5
 """Seconds after a frame of a long message in which more of them are expected."""
 
@@ -410,7 +413,7 @@ class Links:
         self, channel: int, peer: int, tag: int, data: Bytes, frame_size: int = FRAME
     ) -> SocketMessage:
         """Start to send a message, in frames of at most that size."""
-        is_zero_copy = self.zero_copy and data.nbytes >= frame_size == LONG_FRAME
+        is_zero_copy = self.zero_copy and frame_size == LONG_FRAME and data.nbytes >= ZERO_COPY
         transfer = SocketMessage(data.data, borrowed=data.nbytes if is_zero_copy else 0)
         with self._lock:
             if peer not in self._ended and not self._channels[channel].closed:

@@ -27,6 +27,7 @@ from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain
+from operator import attrgetter
 from typing import NamedTuple, Protocol
 
 from gossip_hvd.transport.packet_loss import LossMonitor
@@ -62,9 +63,9 @@ FRAME = 1 << 17
 SHORT_FRAME = 1 << 14
 """The same on a lossy link without BBR."""
 
-LONG_FRAME = 1 << 20
-"""Bytes of data in a frame of a round on a link without latency. Every frame costs time in Python,
-and flow control makes a round's messages that long only if the link is fast."""
+LONG_FRAME = 1 << 22
+"""The same for a round on a link without latency. Every frame and every partial write costs time in
+Python, and flow control makes a round's messages that long only if the link is fast."""
 
 MAX_MESSAGE = 1 << 40
 """Bytes of the largest message."""
@@ -163,6 +164,7 @@ class Connection:
 
     Attributes:
         stalled: whether nothing has arrived for ``timeout`` although frames are unacknowledged.
+        owes_acknowledgment: whether the peer has yet to be told what has arrived.
         emulated: the slow link that its bytes take, if the user asks for one.
     """
 
@@ -174,7 +176,6 @@ class Connection:
         for name, value in (
             ("SO_KEEPALIVE", 1),
             ("TCP_NODELAY", 1),
-            ("TCP_NOTSENT_LOWAT", FRAME),
             ("TCP_USER_TIMEOUT", int(1000 * min(timeout, 86400))),
             ("TCP_KEEPIDLE", 20),
             ("TCP_KEEPINTVL", 1),
@@ -183,10 +184,10 @@ class Connection:
         self.stalled, self._timeout = False, timeout
         self.emulated: EmulatedUplink | None = None
         self._quiet = 0.0  # seconds without an arrival, or since an answer became due
-        self._has_read = self._owes_acknowledgment = False
+        self._has_read = self.owes_acknowledgment = False
         self.unacknowledged: deque[_Frame] = deque()
         self.unsent: list[memoryview] = []
-        self._acknowledged = self._received = 0
+        self._acknowledged = self._received = self._unsent_limit = 0
         self._start = self._unfilled = memoryview(bytearray(HEADER.size + PLACE.size))
         self._header: Header | None = None  # of the frame whose data is being read
         self._data: memoryview | None = None
@@ -199,7 +200,7 @@ class Connection:
         """
         if self._has_read:
             self._has_read, self._quiet = False, 0.0
-            self._owes_acknowledgment |= self._header is not None
+            self.owes_acknowledgment |= self._header is not None
             return False
         self._quiet += seconds
         if self.stalled or self._quiet < self._timeout:
@@ -214,6 +215,11 @@ class Connection:
         """Start to write a frame; ``resume`` writes what the socket does not take now."""
         if not self.unacknowledged:
             self._quiet = 0.0
+        # The kernel takes about one frame ahead, so that the next ones go to a free connection.
+        limit = min(frame.header.frame_size, max(FRAME, len(frame.data)))
+        if limit != self._unsent_limit:
+            self._unsent_limit = limit
+            set_option(self.socket, "TCP_NOTSENT_LOWAT", limit)
         self._write(frame.header.pack(), frame.data)
         self.unacknowledged.append(frame)
 
@@ -221,14 +227,14 @@ class Connection:
         """Write the rest of the current frame, and acknowledge what has been received."""
         if self.unsent:
             self._flush()
-        if self._owes_acknowledgment and not self.unsent:
-            self._owes_acknowledgment = False
+        if self.owes_acknowledgment and not self.unsent:
+            self.owes_acknowledgment = False
             self._write(Header(ACK, 0, 0, self._received, 0).pack())
 
     def _write(self, header: bytes, data: bytes | memoryview = b"") -> None:
-        if self._channel.is_encrypted or self.emulated:
-            header, data = self._channel.encrypt(header + data), b""
-        self.unsent = [memoryview(header), memoryview(data)]
+        self.unsent = [memoryview(part) for part in self._channel.encrypt(header, data)]
+        if self.emulated:
+            self.unsent = [memoryview(b"".join(self.unsent))]
         self._flush()
 
     def _flush(self) -> None:
@@ -287,7 +293,7 @@ class Connection:
         if self._header is not None:
             if self._data is not None:
                 receiver.arrived(self.peer, self._header, self._data)
-            self._received, self._owes_acknowledgment = self._received + 1, True
+            self._received, self.owes_acknowledgment = self._received + 1, True
             self._header, self._data, self._unfilled = None, None, self._start
             return
         start = self._start
@@ -300,7 +306,7 @@ class Connection:
             self._acknowledged, self._unfilled = header.number, start
             return
         if header.channel == PROBE:
-            self._received, self._owes_acknowledgment = self._received + 1, True
+            self._received, self.owes_acknowledgment = self._received + 1, True
             self._unfilled = start
             return
         is_known = header.frame_size in (SHORT_FRAME, FRAME, LONG_FRAME)
@@ -334,13 +340,16 @@ class Peer:
 
     def write(self) -> bool:
         """Write what the sockets take; returns whether more can be written later."""
+        working = []
         for connection in self.connections.values():
-            connection.resume()
-        working = [one for one in self.connections.values() if not one.stalled]
+            if connection.unsent or connection.owes_acknowledgment:
+                connection.resume()
+            if not connection.stalled:
+                working.append(connection)
         for queue in filter(None, self._queues):
             large = queue is self._queues[-1]
             _spread(queue, [one for one in working if (one.stream != CONTROL) == large] or working)
-        return any(one.unsent or any(self._queues) for one in working)
+        return bool(working) and any([*self._queues, *map(attrgetter("unsent"), working)])
 
     def works(self, stream: int) -> bool:
         """Whether a stream has a connection that is not stalled."""
@@ -353,11 +362,8 @@ class Peer:
                 self._queue_again(connection)
 
     def check_loss(self) -> None:
-        """See ``LossMonitor.check``; without BBR, a socket then takes only a short frame ahead."""
-        sockets = [one.socket for one in self.connections.values()]
-        self.loss.check(sockets)
-        for one in sockets if self.loss.lacks_bbr else ():
-            set_option(one, "TCP_NOTSENT_LOWAT", SHORT_FRAME)
+        """See ``LossMonitor.check``."""
+        self.loss.check([one.socket for one in self.connections.values()])
 
     def remove(self, stream: int) -> None:
         """Forget a connection, and queue again what may not have arrived over it."""
