@@ -262,7 +262,7 @@ class Backend:
     def grouped_allreduce_async_(
         self, tensors: Sequence[torch.Tensor], op: str, process_set: Ranks, **_: object
     ) -> Handle:
-        views = [tensor.view(-1) for tensor in tensors]
+        views = [tensor if tensor.ndim == 1 else tensor.view(-1) for tensor in tensors]
         flat = torch.cat(views) if len(views) > 1 else views[0]
         if op == self.Average:  # Before the sum, as DDP does: 16 bits may overflow.
             flat.div_(process_set.size())

@@ -78,6 +78,7 @@ class Predictions(ReadyGradients):
         self._step = PredictedStep(optimizer.kind)
         self._norms: dict[int, float] = {}
         self._measured: dict[int, float] = {}  # also those that are not accepted yet
+        self._looked_up, self._last_shard = set[int](), set[int]()  # fields
         self._tensors = StepInputs(optimizer, memory, parameters)
         self._probes: dict[int, Inputs] = {}
         self._scale: float | None = None
@@ -111,6 +112,7 @@ class Predictions(ReadyGradients):
         if self._adds_to_used():
             self.trust.regular = 0
             self._irregularity = "backward adds to the gradients of the last step, as in a GAN"
+        self._looked_up, self._last_shard = set(), {*self._norms} or self._last_shard
         self._norms, self._square, self._awaits_step = {}, 0.0, False
         self._tensors.begin()
 
@@ -132,9 +134,8 @@ class Predictions(ReadyGradients):
     def accepts(self, field: int) -> bool:
         """Whether its step can be predicted, and the gradient so far is of the usual size."""
         trust, nbytes = self.trust, self._nbytes[field]
-        if not (batch := self._batches[field]).has_inputs:
-            batch.has_inputs = True
-            self._find_inputs(batch.fields)
+        if field not in self._looked_up:
+            self._find_inputs(field)
         if field not in self._tensors.found:
             self._refused[UNPREDICTABLE] += nbytes
             return False
@@ -145,8 +146,15 @@ class Predictions(ReadyGradients):
             self._refused[self._irregularity] += nbytes
         return usual and trust.regular >= trust.needed
 
-    def _find_inputs(self, fields: list[int]) -> None:
-        """Look up all that the step of a batch reads, and on the host measure its gradients."""
+    def _find_inputs(self, field: int) -> None:
+        """Look up what the step of this field's batch reads, and on the host measure its gradients.
+
+        A rank predicts only its shard, which is usually that of the last step.
+        """
+        fields = [i for i in self._batches[field].fields if i not in self._looked_up]
+        if field in self._last_shard:
+            fields = [i for i in fields if i in self._last_shard]
+        self._looked_up.update(fields)
         fields = self._tensors.look_up(fields)
         if self._device is None:
             norms = host_norms([*map(self._gradients.__getitem__, fields)])

@@ -36,14 +36,13 @@ class Batch:
         nbytes: of their fields.
         polls: for each bucket that may still be under way, tells whether the node has averaged it.
         fields: those that can be read; known once the batch is released.
-        has_inputs: whether a prediction has looked up their tensors.
     """
 
     def __init__(self) -> None:
         self.parameters: list[torch.Tensor] = []
         self.polls: list[Callable[[], bool]] = []
         self.fields: list[int] = []
-        self.nbytes, self.has_inputs = 0, False
+        self.nbytes = 0
 
     def is_averaged(self) -> bool:
         """Return whether the node has averaged all its gradients."""
