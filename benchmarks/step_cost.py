@@ -1,7 +1,7 @@
 """Measures what a library's own work adds to a step, where the link is no bottleneck.
 
-    python -m benchmarks.step_cost                        # about 20 minutes; needs root
-    python -m benchmarks.step_cost --rows 1 --blocks 3    # the second row only
+    python -m benchmarks.step_cost                        # about 25 minutes; needs root
+    python -m benchmarks.step_cost --rows 1 --blocks 3    # the second model only
 
 Two nodes on one host train the models of ``race/thin_models.py``, without sleep. All libraries are
 started at once, and take turns. In each turn a run times one block of steps.
@@ -48,7 +48,8 @@ OVER_TCP = "Horovod over TCP"
 """The baseline with the transport of ``attach``; on one host, MPI would use shared memory."""
 
 RUNS: dict[str, dict[str, dict[str, Any]]] = {
-    "bare": {"bare": {}},
+    "bare": {"bare swap": {}, "bare default": {"predicts": True}},
+    "bare_ddp-tcp": {"bare attach": {"predicts": True}},
     "horovod": {"Horovod": {}},
     "horovod-tcp": {OVER_TCP: {}},
     "gossip": {
@@ -84,18 +85,23 @@ def measure(rows: Sequence[Row], blocks: int) -> list[dict[str, Any]]:
 
 
 def table(rows: Sequence[Mapping[str, Any]]) -> str:
-    """Return milliseconds for the baselines, and our ratios to them in the same turn."""
-    timed = "alone", "Horovod", "DDP", "default"
-    pairs = [(name, "Horovod") for name in ("bare", *RUNS["gossip"], "attach")]
+    """Return milliseconds, and ratios within the same turn; each model has a column."""
+    lines = [
+        [f"{name}: ms", *(f"{1e3 * median(row[name]):.0f}" for row in rows)]
+        for name in ("alone", "Horovod", "DDP", "default", "attach")
+    ]
+    pairs = [(name, "Horovod") for name in (*RUNS["gossip"], "attach")]
     pairs += [("attach", OVER_TCP), ("default", "DDP"), ("attach", "DDP")]
-    lines = []
-    for row in rows:
-        cells = [f"{1e3 * median(row[name]):.0f}" for name in timed]
-        for name, baseline in pairs:
-            low, middle, high = np.percentile(np.divide(row[name], row[baseline]), [25, 50, 75])
-            cells.append(f"{middle:.2f} ±{(high - low) / 2:.2f}")
-        lines.append([row["title"], *cells])
-    return markdown(["model", *timed, *map(" ÷ ".join, pairs)], lines)
+    pairs += [(name, "Horovod") for name in (*RUNS["bare"], *RUNS["bare_ddp-tcp"])]
+    for name, baseline in pairs:
+        lines.append([f"{name} ÷ {baseline}", *(_ratio(row[name], row[baseline]) for row in rows)])
+    return markdown(["", *(row["title"] for row in rows)], lines)
+
+
+def _ratio(seconds: Sequence[float], baseline: Sequence[float]) -> str:
+    """Return the median of the paired ratios ± half their interquartile range."""
+    low, middle, high = np.percentile(np.divide(seconds, baseline), [25, 50, 75])
+    return f"{middle:.2f} ±{(high - low) / 2:.2f}"
 
 
 def main() -> str | None:

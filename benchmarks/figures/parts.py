@@ -27,7 +27,7 @@ PARTS = {
     "steps-2": f"{CURVE} --rates 0 1000 {NEAR}",
     "steps-4-far": f"{CURVE} {FOUR} --rates 200@40 {FAR} {PARALLEL}",
     "steps-2-far": f"{CURVE} --rates 1000@40 {FAR} {PARALLEL} horovod-parallel",
-    "step-cost": "step_cost --blocks 13",
+    "step-cost": "step_cost",
     "steps-keras": "keras_steps",
     "images-keras": "keras_images",
     "sites": "curve.sites",

@@ -3,6 +3,7 @@
 import argparse
 import importlib
 import json
+import os
 import time
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -22,27 +23,35 @@ seconds, so many short turns are more precise than a few long ones."""
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--library", choices=["bare", "horovod", "gossip", "torch", "attach"])
+    libraries = "bare", "bare_ddp", "horovod", "gossip", "torch", "attach"
+    parser.add_argument("--library", choices=libraries)
     parser.add_argument("--runs", type=json.loads, help="by name, the library's options")
     parser.add_argument("--models", type=json.loads, help="kind, width and warm-up steps of each")
     parser.add_argument("--blocks", type=int)
     parser.add_argument("--turns", type=Path, help="see benchmarks.race.turns")
 
 
+def bind_to_cores_of(node: int) -> None:
+    """Give each of the two nodes its own half of the cores, as separate machines would have."""
+    cores = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, cores[node::2] or cores)
+
+
 me = Rank.parse(add_options)
+bind_to_cores_of(2 * me.rank // me.size)
 library = me.arguments.library
-uses_horovod = library in ("horovod", "gossip")
+uses_horovod, is_bare = library in ("horovod", "gossip"), library in ("bare", "bare_ddp")
 torch.set_num_threads(1)
 torch.backends.mkldnn.set_flags(False)  # type: ignore[no-untyped-call]  # slow for tiny images
 if uses_horovod:
     hvd = importlib.import_module("horovod.torch" if library == "horovod" else "gossip_hvd.torch")
     hvd.init()
-elif library == "bare":
+elif library != "bare":
+    torch.distributed.init_process_group("gloo", rank=me.rank, world_size=me.size)
+if is_bare:
     from benchmarks.race.bare_swap import BareSwap  # Its import starts MPI.
 
     bare = BareSwap()
-else:
-    torch.distributed.init_process_group("gloo", rank=me.rank, world_size=me.size)
 if library == "attach":  # As under torchrun; MPI only starts the ranks.
     from gossip_hvd.torch import ddp
     from gossip_hvd.torch.core.groups import torchrun
@@ -58,8 +67,8 @@ def step_of(kind: str, width: int, name: str, options: dict[str, Any]) -> Callab
     optimizer: Any = model.optimizer()
     if uses_horovod:
         optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
-    elif library == "bare":
-        optimizer = bare.distribute(model, optimizer)
+    elif is_bare:
+        network, optimizer = bare.distribute(model, optimizer, **options)
     elif name != "alone":
         network = DistributedDataParallel(model, broadcast_buffers=False)
     if name == "attach":
