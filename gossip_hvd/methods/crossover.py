@@ -39,6 +39,8 @@ from gossip_hvd.methods.plan import Round
 from gossip_hvd.methods.registry import registered
 from gossip_hvd.topology import Derangement, Fair, Shift, Topology, Unfair
 
+_NEEDS = Needs(linear=True)
+
 PEERS: dict[str, Topology] = {
     "fair": Fair(),
     "uniform": Derangement(),
@@ -77,7 +79,7 @@ class Crossover(Method):
 
     @property
     def needs(self) -> Needs:
-        return Needs(linear=True)
+        return _NEEDS
 
     @property
     def averages_a_pair(self) -> bool:

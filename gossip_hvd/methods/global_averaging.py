@@ -34,6 +34,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import ClassVar
 
 from gossip_hvd.buffer.mixing import Array
@@ -51,6 +52,10 @@ class Averaging(Over):
 
     @property
     def needs(self) -> Needs:
+        return self._needs_with_averages
+
+    @cached_property
+    def _needs_with_averages(self) -> Needs:
         base = super().needs
         return replace(base, averages=union(base.averages, (WEIGHTS,)))
 

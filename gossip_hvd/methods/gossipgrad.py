@@ -42,6 +42,8 @@ from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS, Round
 from gossip_hvd.methods.registry import registered
 from gossip_hvd.topology import Dissemination, Hypercube, Rotated, Topology
 
+_NEEDS = Needs(linear=True, segmented=False)
+
 PARTNERS = {"dissemination": Dissemination(), "hypercube": Hypercube(skip=True)}
 PAYLOADS = ("weights+momentum", "weights", "gradients")
 
@@ -83,12 +85,13 @@ class GossipGraD(History, Method):
     @property
     def needs(self) -> Needs:
         """What is exchanged is written; averaged gradients are needed before the step."""
-        plain = Needs(linear=True, segmented=False)
         if self.payload == "gradients":
-            return replace(plain, timings=("atc",), writes=(GRADIENTS,), no_scaler=True, late=False)
+            return replace(
+                _NEEDS, timings=("atc",), writes=(GRADIENTS,), no_scaler=True, late=False
+            )
         if self.payload == "weights":
-            return plain
-        return replace(plain, writes=(WEIGHTS, *self.history), optimizers=super().needs.optimizers)
+            return _NEEDS
+        return replace(_NEEDS, writes=(WEIGHTS, *self.history), optimizers=super().needs.optimizers)
 
     def when(self, number: int) -> Moment:
         """Gradients are exchanged before the local step, weights after it."""
