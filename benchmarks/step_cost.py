@@ -1,6 +1,6 @@
 """Measures what a library's own work adds to a step, where the link is no bottleneck.
 
-    python -m benchmarks.step_cost                        # about 25 minutes; needs root
+    python -m benchmarks.step_cost                        # about 20 minutes; needs root
     python -m benchmarks.step_cost --rows 1 --blocks 3    # the second model only
 
 Two nodes on one host train the models of ``race/thin_models.py``, without sleep. All libraries are
