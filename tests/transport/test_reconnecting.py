@@ -33,6 +33,7 @@ from gossip_hvd.transport.sockets.streams import (
     SHORT_FRAME,
     Header,
 )
+from gossip_hvd.transport.tcp import LINUX_OPTIONS
 
 JOB = 17
 TWO = View(0, ((0,), (1,)))
@@ -136,7 +137,7 @@ def test_the_kernel_takes_one_frame_ahead(stack, frame_size, nbytes, limit) -> N
     links, _ = connected(stack)
     links.send(4, 1, 0, np.zeros(nbytes, np.uint8), frame_size)
     own = links._peers[1].connections[0].socket
-    assert own.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT) == limit
+    assert own.getsockopt(socket.IPPROTO_TCP, LINUX_OPTIONS["TCP_NOTSENT_LOWAT"]) == limit
 
 
 def test_a_late_duplicate_does_not_touch_a_buffer_that_was_returned(stack) -> None:
