@@ -31,6 +31,7 @@ communication based asynchronous gradient descent", 2018 (arXiv 1803.05880).
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import ClassVar
 
 from gossip_hvd.errors import unknown
@@ -41,8 +42,6 @@ from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS, Round
 from gossip_hvd.methods.registry import registered
 from gossip_hvd.topology import Dissemination, Hypercube, Rotated, Topology
-
-_NEEDS = Needs(linear=True, segmented=False)
 
 PARTNERS = {"dissemination": Dissemination(), "hypercube": Hypercube(skip=True)}
 PAYLOADS = ("weights+momentum", "weights", "gradients")
@@ -85,13 +84,16 @@ class GossipGraD(History, Method):
     @property
     def needs(self) -> Needs:
         """What is exchanged is written; averaged gradients are needed before the step."""
+        return self._needs_of_payload
+
+    @cached_property
+    def _needs_of_payload(self) -> Needs:
+        plain = Needs(linear=True, segmented=False)
         if self.payload == "gradients":
-            return replace(
-                _NEEDS, timings=("atc",), writes=(GRADIENTS,), no_scaler=True, late=False
-            )
+            return replace(plain, timings=("atc",), writes=(GRADIENTS,), no_scaler=True, late=False)
         if self.payload == "weights":
-            return _NEEDS
-        return replace(_NEEDS, writes=(WEIGHTS, *self.history), optimizers=super().needs.optimizers)
+            return plain
+        return replace(plain, writes=(WEIGHTS, *self.history), optimizers=super().needs.optimizers)
 
     def when(self, number: int) -> Moment:
         """Gradients are exchanged before the local step, weights after it."""
