@@ -22,8 +22,9 @@ typedef struct {
 /* The pieces are the same in every step, while the gradient of each piece is a new tensor. */
 #define BUCKET long count, const Piece *pieces, const float *const *gradients, float *results
 
-/* Each operation is a loop over a block that stays in the cache, so memory is read once. */
-enum { BLOCK = 256, LANES = 16, PAGE = 1024 };
+/* Each operation is a loop over a block that stays in the cache, so memory is read once. A block is
+   so short that the processor waits for the memory of several arrays at the same time. */
+enum { BLOCK = 64, LANES = 16, PAGE = 1024 };
 #define BLOCKS                                                                    \
     const float *gradient;                                                        \
     float *out;                                                                   \

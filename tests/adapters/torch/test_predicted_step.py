@@ -38,11 +38,15 @@ def predict_steps(kind, options, scale=1.0, dtype=torch.float32, size=2311):
         inputs = Trained(weights.detach(), dict(optimizer.state.get(weights, {})), group)
         before = cloned({"x": inputs.weights, "g": gradient, **inputs.state})
         step.write(runs_of({0: (0, size, 0)}, {0: inputs}), {0: gradient}, scale, out)
+        cut = size // 32 * 16  # Chunks and probes end at whole vectors, as fused kernels need.
+        halves = [inputs.inputs(gradient, 0, cut), inputs.inputs(gradient, cut, size)]
+        probed = step.stepped([half.copied() for half in halves], scale)
         after = {"x": inputs.weights, "g": gradient, **inputs.state}
         torch.testing.assert_close(after, before, rtol=0, atol=0)
         weights.grad = gradient * scale
         optimizer.step()
         assert torch.equal(out, weights), number
+        assert torch.equal(probed, weights), number
         group["lr"] = group["lr"] * 0.7
     return step.is_compiled(inputs)
 
@@ -61,7 +65,7 @@ def test_other_kernels_are_predicted_too(kind, options):
     predict_steps(kind, options)
 
 
-@pytest.mark.parametrize("size", [1, 255, 256, 257])
+@pytest.mark.parametrize("size", [1, 63, 64, 65, 256])
 def test_any_number_of_values(size):
     predict_steps(AdamW, {}, size=size)
     predict_steps(SGD, {"momentum": 0.9}, size=size)

@@ -183,6 +183,19 @@ class PredictedStep:
             ]
             self.in_place(copies, scale)
 
+    def stepped(self, copies: Sequence[Inputs], scale: float) -> torch.Tensor:
+        """Return the weights of these copies after a step, end to end; the copies may change."""
+        runs, size = [], 0
+        for i, (weights, _, state, group) in enumerate(copies):
+            runs.append(Run({i: (0, weights.numel(), size)}, [Trained(weights, state, group)]))
+            size += weights.numel()
+        if not all(self.is_compiled(run.trained[0]) for run in runs):
+            self.in_place(copies, scale)
+            return torch.cat([one.weights for one in copies])
+        out = copies[0].weights.new_empty(size)
+        self._loop(runs, {i: one.gradient for i, one in enumerate(copies)}, scale, out)
+        return out
+
     def in_place(self, copies: Sequence[Inputs], scale: float) -> None:
         """Step copies by the code of the optimizer's class, without any hook."""
         twin, groups = object.__new__(self._kind), dict[int, dict[str, Any]]()

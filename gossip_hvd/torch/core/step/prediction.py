@@ -260,11 +260,10 @@ class Predictions(ReadyGradients):
 
     def _as_predicted(self, scale: float) -> bool:
         probes = list(self._probes.values())
-        before = _joined([one.weights for one in probes])
+        before = torch.cat([one.weights for one in probes])
         unchanged = abs(scale - 1) < 1e-6
-        self._step.in_place(probes, 1.0 if unchanged else scale)
-        expected = _joined([one.weights for one in probes])
-        found = _joined([flat(self._weights(i))[:VALUES] for i in self._probes])
+        expected = self._step.stepped(probes, 1.0 if unchanged else scale)
+        found = torch.cat([flat(self._weights(i))[:VALUES] for i in self._probes])
         if unchanged:
             return torch.equal(expected, found)
         eps = max(torch.finfo(one.weights.dtype).eps for one in probes)
@@ -311,7 +310,3 @@ def _is_same_move(weights: Array, eps: float) -> bool:
         move = expected - before
         move = move[np.isfinite(move)]
         return bool(error @ error <= ALIKE**2 * (move @ move))
-
-
-def _joined(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
-    return torch.cat([tensor.detach() for tensor in tensors])
