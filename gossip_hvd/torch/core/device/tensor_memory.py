@@ -189,8 +189,8 @@ class TorchMemory(FieldMemory):
                 self.saved.add(slot)
                 for i, values in self._staged[slot].items():
                     self._unstage(slot, self._parameters[i], values)
-                if slot == WEIGHTS:
-                    _tell_autograd(self._parameters)
+                if slot == WEIGHTS:  # A backward through an earlier forward must fail now.
+                    compat.increment_versions(self._parameters)
 
     def sample(self, places: Sequence[Array]) -> Array:
         """The weights at these places of each field, in float32; only they leave a GPU."""
@@ -326,11 +326,6 @@ def flat(tensor: torch.Tensor) -> torch.Tensor:
     if values.is_complex():
         values = torch.view_as_real(values)
     return values.as_strided((values.numel(),), (1,), values.storage_offset())
-
-
-def _tell_autograd(parameters: Iterable[torch.Tensor]) -> None:
-    """A backward through a forward from before the change then fails, as after any in-place one."""
-    compat.increment_versions([p for p in parameters if not p.is_inference()])
 
 
 def _dense(tensor: torch.Tensor) -> bool:

@@ -142,11 +142,13 @@ def after_loading(optimizer: torch.optim.Optimizer, hook: Callable[[Any], None])
 
 
 def increment_versions(tensors: Sequence[torch.Tensor]) -> None:
-    """Tell autograd that these tensors were changed in place."""
+    """Tell autograd that tensors were changed in place; inference tensors have no version."""
     if VERSION >= (2, 5):
         torch.autograd.graph.increment_version(tensors)
         return
     for tensor in tensors:
+        if tensor.is_inference():
+            continue
         if VERSION >= (2, 1):
             torch.autograd.graph.increment_version(tensor)
         else:  # An empty view shares the tensor's counter.

@@ -174,7 +174,7 @@ def _deliver(tensor: torch.Tensor, result: torch.Tensor, inplace: bool) -> torch
     if result.data_ptr() != tensor.data_ptr() or result.dtype != tensor.dtype:
         with torch.no_grad():
             overwrite(tensor, restored(result, tensor).view_as(tensor))
-    elif not tensor.is_inference():
+    else:
         # Its memory was written directly. Tell autograd: a backward pass that needs the old values
         # must fail.
         compat.increment_versions([tensor])

@@ -7,6 +7,7 @@ compare their identities and addresses.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from operator import is_
 from typing import Any, NamedTuple
 
 import torch
@@ -31,14 +32,18 @@ Found = dict[int, Trained]
 class _Checked(NamedTuple):
     """What was found for a bucket, and how a later step sees that it still holds.
 
-    It keeps the objects and their memory alive, so no others can get their ids or addresses.
+    It keeps the objects and their memory alive, so no others can get their addresses.
     """
 
     found: Found
     objects: list[Any]
-    ids: list[int]
     tensors: list[torch.Tensor]
     addresses: bytes
+
+    def holds_for(self, objects: list[Any]) -> bool:
+        """Return whether these are the same objects, and the tensors have not moved."""
+        are_same = len(objects) == len(self.objects) and all(map(is_, objects, self.objects))
+        return are_same and self.addresses == addresses_of(self.tensors)
 
 
 class StepInputs:
@@ -75,15 +80,15 @@ class StepInputs:
 
     def look_up(self, fields: Sequence[int]) -> list[int]:
         """Add those fields of a bucket to ``found`` whose step can be predicted; return them."""
-        keys = [*map(id, map(self._parameters.__getitem__, fields))]
-        states = filter(None, map(self._states.get, keys))
-        objects = [value for state in states for value in state.values()]
+        objects: list[Any] = [*map(self._parameters.__getitem__, fields)]
+        keys = [*map(id, objects)]
+        for state in filter(None, map(self._states.get, keys)):
+            objects += state.values()
         objects += map(self._groups.get, keys)
-        ids = [*keys, *map(id, objects)]
         last = self._checked.get(fields[0])
-        if not (last and last.ids == ids and last.addresses == addresses_of(last.tensors)):
+        if not (last and last.holds_for(objects)):
             self._runs.clear()
-            last = self._check(fields, objects, ids)
+            last = self._check(fields, objects)
         self.found.update(last.found)
         return [*last.found]
 
@@ -94,17 +99,16 @@ class StepInputs:
             runs = self._runs[chunk.start, chunk.stop] = runs_of(places, self.found)
         return runs
 
-    def _check(self, fields: Sequence[int], objects: list[Any], ids: list[int]) -> _Checked:
+    def _check(self, fields: Sequence[int], objects: list[Any]) -> _Checked:
         """Check a bucket's tensors, and remember the result if that is allowed."""
         found = self._aliases([i for i in fields if id(self._parameters[i]) in self._groups])
         # A field has one entry only, so that the runs of its chunks are those of that entry.
         for first in [i for i, one in self._checked.items() if one.found.keys() & fields]:
             del self._checked[first]
         if not (self._may_keep and len(found) == len(fields)):
-            return _Checked(found, [], [], [], b"")
-        tensors = [self._parameters[i] for i in fields]
-        tensors += [one for one in objects if isinstance(one, torch.Tensor)]
-        self._checked[fields[0]] = _Checked(found, objects, ids, tensors, addresses_of(tensors))
+            return _Checked(found, [], [], b"")
+        tensors = [one for one in objects if isinstance(one, torch.Tensor)]
+        self._checked[fields[0]] = _Checked(found, objects, tensors, addresses_of(tensors))
         return self._checked[fields[0]]
 
     def _aliases(self, fields: Sequence[int]) -> Found:
