@@ -1,10 +1,11 @@
 """Measures what a library's own work adds to a step, where the link is no bottleneck.
 
-    python -m benchmarks.step_cost                        # about 20 minutes; needs root
+    python -m benchmarks.step_cost                        # about 30 minutes; needs root and 20 GB
     python -m benchmarks.step_cost --rows 1 --blocks 3    # the second model only
 
-Two nodes on one host train the models of ``race/thin_models.py``, without sleep. All libraries are
-started at once, and take turns. In each turn a run times one block of steps.
+Two nodes on one host train the models of ``race/thin_models.py``, without sleep. Each run is a job
+with one model, since further models in a process slow every library by a few percent. The jobs of a
+model take turns, and time one block of steps in each.
 """
 
 from __future__ import annotations
@@ -44,44 +45,52 @@ ROWS = (
     Row("ResNet, 5.9 MB, two ranks a node", "resnet", 16, 48, 2),
 )
 
+
+class Run(NamedTuple):
+    """A library of ``programs/step_cost.py``, its options, and whether MPI must use TCP."""
+
+    library: str
+    options: Mapping[str, Any] = {}
+    tcp: bool = False
+
+
 OVER_TCP = "Horovod over TCP"
 """The baseline with the transport of ``attach``; on one host, MPI would use shared memory."""
 
-RUNS: dict[str, dict[str, dict[str, Any]]] = {
-    "bare": {"bare swap": {}, "bare default": {"predicts": True}},
-    "bare_ddp-tcp": {"bare attach": {"predicts": True}},
-    "horovod": {"Horovod": {}},
-    "horovod-tcp": {OVER_TCP: {}},
-    "gossip": {
-        "default": {},
-        "PGA": {"method": "gossip_pga", "period": 6},
-        "GossipGraD": {"method": "gossipgrad", "payload": "weights"},
-        "blocking": {"timing": "blocking"},
-    },
-    "torch": {"alone": {}, "DDP": {}},
-    "attach": {"attach": {}},
+BASELINES = {
+    "alone": Run("alone"),
+    "DDP": Run("ddp"),
+    OVER_TCP: Run("horovod", tcp=True),
+    "Horovod": Run("horovod"),
 }
-"""For the job of each library, the options of its runs."""
+OURS = {
+    "default": Run("gossip"),
+    "PGA": Run("gossip", {"method": "gossip_pga", "period": 6}),
+    "GossipGraD": Run("gossip", {"method": "gossipgrad", "payload": "weights"}),
+    "blocking": Run("gossip", {"timing": "blocking"}),
+    "attach": Run("attach"),
+}
+BARE = {
+    "bare swap": Run("bare"),
+    "bare default": Run("bare", {"predicts": True}),
+    "bare attach": Run("bare_ddp", {"predicts": True}, tcp=True),
+}
 
 
-def measure(rows: Sequence[Row], blocks: int) -> list[dict[str, Any]]:
-    """Return the seconds of a step in each block of each run, for rows of one node size."""
-    size = rows[0].node_size
-    models = json.dumps([(row.kind, row.width, row.warm_up) for row in rows])
-    entries = []
-    for job, runs in RUNS.items():
-        library, _, transport = job.partition("-")
-        words = "--library", library, "--runs", json.dumps(runs), "--models", models
-        env = {"GOSSIP_HVD_NODE_SIZE": f"{size}"}
-        if transport:
-            env["OMPI_MCA_btl"] = f"self,{transport}"
-        contender = Contender(job, "step_cost", (*words, "--blocks", f"{blocks}"), env)
-        entries.append((Bench(1, 2 * size, None), contender))
-    found: list[dict[str, Any]] = [{"title": row.title} for row in rows]
-    for ranks in in_turns(entries, timeout=3600):
-        for row, seconds in zip(found, ranks[0]["results"], strict=True):
-            row.update(seconds)
-    return found
+def measure(row: Row, blocks: int) -> dict[str, Any]:
+    """Return the row's title and, for each run, the seconds of a step in each block."""
+    runs, entries = BASELINES | OURS | BARE, []
+    model = f"--kind={row.kind}", f"--width={row.width}"
+    steps = f"--warm-up={row.warm_up}", f"--blocks={blocks}"
+    for name, run in runs.items():
+        words = "--library", run.library, "--options", json.dumps(run.options), *model, *steps
+        env = {"GOSSIP_HVD_NODE_SIZE": f"{row.node_size}"}
+        if run.tcp:
+            env["OMPI_MCA_btl"] = "self,tcp"
+        contender = Contender(name, "step_cost", words, env)
+        entries.append((Bench(1, 2 * row.node_size, None), contender))
+    seconds = [ranks[0]["seconds"] for ranks in in_turns(entries, timeout=3600)]
+    return {"title": row.title, **dict(zip(runs, seconds, strict=True))}
 
 
 def table(rows: Sequence[Mapping[str, Any]]) -> str:
@@ -90,9 +99,10 @@ def table(rows: Sequence[Mapping[str, Any]]) -> str:
         [f"{name}: ms", *(f"{1e3 * median(row[name]):.0f}" for row in rows)]
         for name in ("alone", "Horovod", "DDP", "default", "attach")
     ]
-    pairs = [(name, "Horovod") for name in (*RUNS["gossip"], "attach")]
+    pairs = [(name, "Horovod") for name in OURS]
     pairs += [("attach", OVER_TCP), ("default", "DDP"), ("attach", "DDP")]
-    pairs += [(name, "Horovod") for name in (*RUNS["bare"], *RUNS["bare_ddp-tcp"])]
+    pairs += [(name, "Horovod") for name in BARE]
+    pairs += [("bare attach", "DDP")]
     for name, baseline in pairs:
         lines.append([f"{name} ÷ {baseline}", *(_ratio(row[name], row[baseline]) for row in rows)])
     return markdown(["", *(row["title"] for row in rows)], lines)
@@ -113,14 +123,12 @@ def main() -> str | None:
     )
     numbers = range(len(ROWS))
     parser.add_argument("--rows", type=int, nargs="+", choices=numbers, default=numbers)
-    parser.add_argument("--blocks", type=int, default=21, help="turns of each library")
+    parser.add_argument("--blocks", type=int, default=21, help="turns of each job")
     add_save(parser, "step_cost")
     given = parser.parse_args()
     if reason := refusal():
         return f"step_cost: {reason}"
-    rows, found = [ROWS[number] for number in given.rows], []
-    for size in sorted({row.node_size for row in rows}):
-        found += measure([row for row in rows if row.node_size == size], given.blocks)
+    found = [measure(ROWS[number], given.blocks) for number in given.rows]
     print(table(found))
     if given.save:
         given.save.write({"rows": found})

@@ -1,4 +1,4 @@
-"""Times the steps of one library for ``benchmarks.step_cost``, a block of each run in a turn."""
+"""Times the steps of one library for ``benchmarks.step_cost``, one block in each turn."""
 
 import argparse
 import importlib
@@ -23,10 +23,11 @@ seconds, so many short turns are more precise than a few long ones."""
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    libraries = "bare", "bare_ddp", "horovod", "gossip", "torch", "attach"
+    libraries = "bare", "bare_ddp", "horovod", "gossip", "alone", "ddp", "attach"
     parser.add_argument("--library", choices=libraries)
-    parser.add_argument("--runs", type=json.loads, help="by name, the library's options")
-    parser.add_argument("--models", type=json.loads, help="kind, width and warm-up steps of each")
+    parser.add_argument("--options", type=json.loads, help="of the library, as JSON")
+    parser.add_argument("--kind", choices=("resnet", "bert"))
+    parser.add_argument("--width", type=int)
     parser.add_argument("--blocks", type=int)
     parser.add_argument("--turns", type=Path, help="see benchmarks.race.turns")
 
@@ -59,7 +60,7 @@ if library == "attach":  # As under torchrun; MPI only starts the ranks.
     torchrun.start(None, None)
 
 
-def step_of(kind: str, width: int, name: str, options: dict[str, Any]) -> Callable[[], None]:
+def step_of(kind: str, width: int, options: dict[str, Any]) -> Callable[[], None]:
     """Make a model, and return the function that trains it for one step."""
     torch.manual_seed(0)
     model = ThinResNet(width) if kind == "resnet" else ThinBert(width)
@@ -69,9 +70,9 @@ def step_of(kind: str, width: int, name: str, options: dict[str, Any]) -> Callab
         optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
     elif is_bare:
         network, optimizer = bare.distribute(model, optimizer, **options)
-    elif name != "alone":
+    elif library != "alone":
         network = DistributedDataParallel(model, broadcast_buffers=False)
-    if name == "attach":
+    if library == "attach":
         ddp.attach(network, optimizer, **options)
     synchronizes = model.clip and uses_horovod
 
@@ -96,21 +97,19 @@ def mean_seconds(step: Callable[[], None], count: int) -> float:
     return (time.perf_counter() - began) / count
 
 
-def measure(kind: str, width: int, warm_up: int) -> dict[str, list[float]]:
-    """Return the mean step in each block of each run."""
-    steps = {name: step_of(kind, width, name, how) for name, how in me.arguments.runs.items()}
-    found: dict[str, list[float]] = {name: [] for name in steps}
-    for step in steps.values():
-        mean_seconds(step, warm_up)  # gossip_hvd compares the ranks in many of its first steps.
-    for _ in range(me.arguments.blocks):
-        await_turn(me.arguments.turns, me.rank)
-        for name, step in steps.items():
-            found[name].append(mean_seconds(step, BLOCK))
-    await_turn(me.arguments.turns, me.rank)
+def measure(given: argparse.Namespace) -> list[float]:
+    """Return the mean step in each block."""
+    step = step_of(given.kind, given.width, given.options)
+    mean_seconds(step, given.warm_up)  # gossip_hvd compares the ranks in many of its first steps.
+    found = []
+    for _ in range(given.blocks):
+        await_turn(given.turns, me.rank)
+        found.append(mean_seconds(step, BLOCK))
+    await_turn(given.turns, me.rank)
     return found
 
 
-me.save({"results": [measure(*model) for model in me.arguments.models]})
+me.save({"seconds": measure(me.arguments)})
 if library == "attach":
     ddp.shutdown()
 if uses_horovod:
