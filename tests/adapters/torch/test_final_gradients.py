@@ -41,8 +41,11 @@ def test_a_second_arrival_makes_it_late(final, parameter, is_launched):
     assert not final.arrived(parameter)
 
 
-def test_a_write_during_its_reduction_makes_it_late(final, parameter):
+@pytest.mark.parametrize("is_launched", [False, True])
+def test_a_write_after_its_hook_makes_it_late(final, parameter, is_launched):
+    """A bucket is not launched during backward if one of its parameters is unused."""
     assert final.arrived(parameter)
-    final.accept([("x", parameter)])
+    if is_launched:
+        final.accept([("x", parameter)])
     parameter.grad.mul_(2)
     assert final.learn([("x", parameter)]) == final.late == {id(parameter)}

@@ -28,8 +28,6 @@ class FinalGradients:
     def __init__(self) -> None:
         self.late: set[int] = set()
         self._known: set[int] = set()  # those that a pass has shown to be final or late
-        self._pass = 0  # counts backward passes
-        self._last_pass: dict[int, int] = {}  # the one in which each hook has last run
         # A tuple of both for each tensor would start the garbage collector in every step.
         self._seen: dict[int, torch.Tensor | None] = {}
         self._versions: dict[int, int] = {}
@@ -37,24 +35,19 @@ class FinalGradients:
         self._aliases: dict[int, weakref.ref[torch.Tensor]] = {}
 
     def arrived(self, parameter: torch.Tensor) -> bool:
-        """Note that a parameter's hook runs; return whether its gradient may be reduced now.
-
-        A gradient that has proved final is watched only from ``accept`` on.
-        """
+        """Its hook runs; returns whether the gradient may be reduced now."""
         key = id(parameter)
-        if self._last_pass.get(key) == self._pass:
-            # FSDP adds to a gradient without counting its version.
-            self._seen[key], self._versions[key] = None, -1
+        if key in self._seen:  # FSDP adds to a gradient without counting its version.
+            self._versions[key] = -1
             return False
-        self._last_pass[key] = self._pass
-        if key in self._aliases or key not in self._known:
+        is_known = key in self._known
+        if not is_known or key in self._aliases:
             self._separate(parameter)
-        if key in self._known:
-            return key not in self.late
-        self.accept([("", parameter)])
-        if (norm := _norm(parameter)) is not None:
+        gradient = self._seen[key] = parameter.grad
+        self._versions[key] = 0 if gradient is None else gradient._version
+        if not is_known and (norm := _norm(parameter)) is not None:
             self._norms[key] = norm
-        return False
+        return is_known and key not in self.late
 
     def _separate(self, parameter: torch.Tensor) -> None:
         """Give a gradient that is a part of a larger tensor a version counter of its own.
@@ -78,7 +71,7 @@ class FinalGradients:
             self._versions[key] = 0 if gradient is None else gradient._version
 
     def changed(self, members: Iterable[Named]) -> list[Named]:
-        """Return those whose gradient the program has changed since ``accept`` in this pass."""
+        """Return those whose gradient the program has changed since their hook ran in this pass."""
         found, seen = [], self._seen
         for name, parameter in members:
             key, gradient = id(parameter), parameter.grad
@@ -109,7 +102,6 @@ class FinalGradients:
 
     def forget_pass(self) -> None:
         """The gradients of this pass have been reduced, or its backward has raised."""
-        self._pass += 1
         self._seen.clear()
         self._versions.clear()
         self._norms.clear()
