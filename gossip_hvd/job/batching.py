@@ -2,8 +2,8 @@
 
 Each time that backward hands buckets to a round costs up to a millisecond in Python. A fast link
 carries a bucket in less than that, so it gets several at once, as a *batch*. This changes when a
-bucket is read and sent, but not which buckets are predicted. Buckets themselves must not follow a
-measurement, since one refused gradient keeps its whole bucket from being predicted.
+bucket is read and sent, but not which buckets a complete backward pass predicts. Buckets must not
+follow a measurement, since one refused gradient keeps its whole bucket from being predicted.
 """
 
 from __future__ import annotations
