@@ -56,16 +56,16 @@ class Batches(keras.utils.PyDataset):
 
 
 class Rates(keras.optimizers.schedules.LearningRateSchedule):
-    """A learning rate for each step."""
+    """A learning rate for each update of so many passes; Keras gives a schedule the passes."""
 
-    def __init__(self, rates: list[float]) -> None:
-        self.rates = np.array(rates, np.float32)
+    def __init__(self, rates: list[float], passes: int = 1) -> None:
+        self.rates, self.passes = np.array(rates, np.float32), passes
 
     def __call__(self, step: Any) -> Any:
-        return tf.gather(self.rates, tf.minimum(step, len(self.rates) - 1))
+        return tf.gather(self.rates, tf.minimum(step // self.passes, len(self.rates) - 1))
 
     def get_config(self) -> dict[str, Any]:
-        return {"rates": self.rates.tolist()}
+        return {"rates": self.rates.tolist(), "passes": self.passes}
 
 
 class Clock(keras.callbacks.Callback):
@@ -122,7 +122,7 @@ def main() -> None:
 
     model = network(args.pixels, len(train.classes), args.small)
     steps = range(1, args.epochs * schedule.steps + 1)
-    rates = Rates([schedule.rate * schedule.factor(step) for step in steps])
+    rates = Rates([schedule.rate * schedule.factor(step) for step in steps], schedule.passes)
     if schedule.uses_lars:
         optimizer = LARS(rates, schedule.rate)
     else:
