@@ -1,0 +1,206 @@
+"""Checks that the tests can fail: puts one fault at a time into a copy of the package.
+
+    python tools/mutations.py                  every fault
+    python tools/mutations.py pga-period ...   these
+
+For each fault, the tests of ``make test`` in the nearest files run first. If they pass, all of
+``make test`` runs. A fault *survives* if no test fails; the exit code is then 1.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+PROJECT = Path(__file__).resolve().parent.parent
+LEFT_OUT = shutil.ignore_patterns(".git", ".venv", "build", ".*_cache", "results")
+TESTS_FAILED = 1
+"""pytest's exit code for a failed test; any other error says nothing about the fault."""
+
+
+@dataclass(frozen=True)
+class Fault:
+    """One wrong line.
+
+    Attributes:
+        file: below ``gossip_hvd/``.
+        right: text that occurs once in that file.
+        wrong: what replaces it.
+        nearest: test files below ``tests/``, separated by spaces.
+    """
+
+    file: str
+    right: str
+    wrong: str
+    nearest: str
+
+
+FAULTS = {
+    # In the engine and below it.
+    "mixing-weight": Fault(
+        "topology/contract.py",
+        "destination: int, weight: float = 0.5",
+        "destination: int, weight: float = 0.45",
+        "topology",
+    ),
+    "mixing-weights-swapped": Fault(
+        "buffer/mixing.c",
+        "corrected(s[i] * rest + r[i] * w,",
+        "corrected(s[i] * w + r[i] * rest,",
+        "buffer",
+    ),
+    "same-peers-in-every-round": Fault(
+        "topology/crossover.py",
+        "seeded_random.permutations(n, seed, round, segments)",
+        "seeded_random.permutations(n, seed, 0, segments)",
+        "topology",
+    ),
+    "no-rotation": Fault(
+        "topology/gossipgrad.py",
+        "sweep = round // self.inner._period(n) % n",
+        "sweep = 0",
+        "topology",
+    ),
+    "pga-period": Fault(
+        "methods/global_averaging.py",
+        "return (number + 1) % self.period == 0",
+        "return number % self.period == 0",
+        "methods/test_methods.py",
+    ),
+    "aga-period": Fault(
+        "methods/global_averaging.py",
+        "state.since + 1 >= state.period",
+        "state.since >= state.period",
+        "methods/test_methods.py",
+    ),
+    "no-correction-in-c": Fault("buffer/mixing.c", "-(uint32_t)(x != s);", "0;", "buffer"),
+    "no-correction-in-numpy": Fault(
+        "buffer/mixing.py", "mixed[wrong] = corrected[wrong]", "pass", "buffer"
+    ),
+    "biased-rounding": Fault(
+        "compression/modulo.py",
+        "seeded_random.uniform_integer(256, seed, number, chunk, OFFSETS)",
+        "0",
+        "compression engine/test_narrow.py",
+    ),
+    "resume-forgets-distances": Fault(
+        "engine/state.py",
+        "known.view(np.float32) if known.nbytes == rows.nbytes else np.inf",
+        "np.inf",
+        "engine/test_narrow.py methods/test_saved.py",
+    ),
+    # In the adapters, where only real ranks reach.
+    "unequal-nodes-count-the-same": Fault(
+        "adapter/model.py",
+        "return cluster.gradient_scale(self.session.node)",
+        "return 1.0",
+        "adapters/torch/test_torch_methods.py",
+    ),
+    "seed-of-peers-ignored": Fault(
+        "adapter/model.py",
+        "seed=chosen.seed",
+        "seed=0",
+        "adapters/torch/test_torch_methods_table.py",
+    ),
+    "aga-gets-no-loss-from-keras": Fault(
+        "adapter/variables.py",
+        "self.model.engine.loss = float(loss)",
+        "self.model.engine.loss = 1.0",
+        "adapters/tensorflow/test_keras_training.py",
+    ),
+    "prediction-ignores-clipping": Fault(
+        "torch/core/step/prediction.py",
+        "self._gradients, self.trust.scale, values)",
+        "self._gradients, 1.0, values)",
+        "adapters/torch/test_torch_backward.py",
+    ),
+    "int4-sends-int8": Fault(
+        "adapter/model.py",
+        "== AUTO else chosen.wire_dtype,",
+        '== AUTO else {"int4": "int8"}.get(chosen.wire_dtype, chosen.wire_dtype),',
+        "adapters/torch/test_torch_methods.py",
+    ),
+    "keras-predicts-with-the-loss-scale": Fault(
+        "tensorflow/overlap.py",
+        "factor = step.scale * unscale",
+        "factor = step.scale",
+        "adapters/tensorflow/test_keras_overlap.py",
+    ),
+    "keras-mixes-into-its-prediction": Fault(
+        "tensorflow/overlap.py",
+        "bool(step.sent) and not is_predicted",
+        "bool(step.sent)",
+        "adapters/tensorflow/test_keras_overlap.py",
+    ),
+    "merge-weighs-ranks": Fault(
+        "torch/core/model/averaging.py",
+        "1.0 / len(current.node_ranks) if by_node else 1.0",
+        "1.0",
+        "adapters/torch/test_torch_methods.py adapters/torch/test_torch_buffers.py",
+    ),
+    "fit-ends-without-a-merge": Fault(
+        "tensorflow/keras/callbacks/replicas.py",
+        "if self.merge is not None and session.current().world.size > 1:",
+        "if self.merge is not None and session.current().world.size > 99:",
+        "adapters/tensorflow/test_keras_callbacks.py",
+    ),
+    "restore-keeps-only-the-round": Fault(
+        "torch/core/model/checkpoint.py",
+        'gossip.load_state_dict(state["gossip"].get(name, {}))',
+        'gossip.begin_at(state["gossip"][name]["round"])',
+        "adapters/torch/test_torch_checkpoint.py",
+    ),
+}
+
+
+def first_failure(copy: Path, paths: list[str], workers: str) -> str:
+    """Run the tests of ``make test`` in these paths; return the id of one that fails, or ""."""
+    command = [sys.executable, "-m", "pytest", "-x", "-q", "--tb=no", "-rfE", "-n", workers]
+    command += ["--dist", "loadscope", "-m", "not (extended or release)", *paths]
+    variables = {**os.environ, "PYTHONPATH": f"{copy}"}
+    done = subprocess.run(command, cwd=copy, env=variables, capture_output=True, text=True)
+    failures = [line for line in done.stdout.splitlines() if line.startswith("FAILED ")]
+    if done.returncode and not failures:
+        sys.exit(f"pytest has ended with {done.returncode}:\n{done.stdout}{done.stderr}")
+    return failures[0].split()[1] if failures else ""
+
+
+def is_caught(name: str, copy: Path, *, only_nearest: bool) -> bool:
+    """Put a fault into the copy, run the tests, print the result, and take the fault out again."""
+    fault = FAULTS[name]
+    file = copy / "gossip_hvd" / fault.file
+    text = file.read_text(encoding="utf-8")
+    if text.count(fault.right) != 1:
+        sys.exit(f"{name}: {fault.file} no longer has exactly one {fault.right!r}.")
+    file.write_text(text.replace(fault.right, fault.wrong), encoding="utf-8")
+    failure = first_failure(copy, [f"tests/{path}" for path in fault.nearest.split()], "0")
+    if not (failure or only_nearest):
+        failure = first_failure(copy, ["tests"], os.environ.get("WORKERS", "3"))
+    file.write_text(text, encoding="utf-8")
+    print(f"{name}: {f'caught by {failure}' if failure else 'SURVIVES'}", flush=True)
+    return bool(failure)
+
+
+def main() -> int:
+    """Try the faults that the arguments name."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("names", nargs="*", metavar="FAULT", help=", ".join(FAULTS))
+    parser.add_argument("--nearest", action="store_true", help="run only the nearest files")
+    given = parser.parse_args()
+    if unknown := [name for name in given.names if name not in FAULTS]:
+        parser.error(f"{unknown[0]!r} is none of: {', '.join(FAULTS)}")
+    with tempfile.TemporaryDirectory() as folder:
+        copy = Path(shutil.copytree(PROJECT, Path(folder, "project"), ignore=LEFT_OUT))
+        caught = [is_caught(one, copy, only_nearest=given.nearest) for one in given.names or FAULTS]
+    print(f"{sum(caught)} of {len(caught)} faults were caught.")
+    return int(not all(caught))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
