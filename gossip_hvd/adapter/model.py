@@ -40,6 +40,7 @@ from gossip_hvd.job.screen import report_transfer_once
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS, of_method
 from gossip_hvd.observe.waits import with_waits_marked
+from gossip_hvd.profiling import drive_in_ranges
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.recorder import Recorder
@@ -473,7 +474,7 @@ class Model:
     def _drive(self, operation: Operation, polls: int | None = None) -> None:
         outer, self.in_rounds = self.in_rounds, True
         try:
-            drive(itertools.islice(operation, polls))
+            drive_in_ranges(drive, itertools.islice(operation, polls))
         except BaseException as error:
             if operation.failed:
                 self._fail(error)

@@ -49,6 +49,7 @@ from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.errors import ConfigError, NotFiniteError, PlanError
 from gossip_hvd.methods.contract import Arrival, Slots
 from gossip_hvd.methods.plan import GRADIENTS, VARIANCE, Stage, Transfer
+from gossip_hvd.profiling import MIX, in_range
 
 log = logging.getLogger("gossip_hvd")
 
@@ -85,6 +86,7 @@ class ChunkApplier:
         self._coders, self._notes = coders, notes
         self.plain = stage.rule == "mix" and spec.standard
 
+    @in_range(MIX)
     def prepare(self, chunk: ChunkState) -> None:
         """Compute the change of a chunk whose messages are complete."""
         if chunk.room is None or chunk.copy is None or chunk.slot == VARIANCE:
@@ -98,6 +100,7 @@ class ChunkApplier:
                 difference(chunk.copy, values, [t.weight for t, _ in arrived], out=chunk.room)
             chunk.change, chunk.received = chunk.room, []
 
+    @in_range(MIX)
     def apply(self, chunk: ChunkState) -> None:
         """Mix a chunk whose messages are complete into the present values."""
         place, values = chunk.format.place, self._values

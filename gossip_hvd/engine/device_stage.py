@@ -31,6 +31,7 @@ from gossip_hvd.engine.chunks import ChunkState, Key, Kind
 from gossip_hvd.engine.coders import DIVERGED, Coder, Outbox, SparseCoder, diverged
 from gossip_hvd.methods.contract import Method, Slots
 from gossip_hvd.methods.plan import DELAYED, VARIANCE, Stage
+from gossip_hvd.profiling import MIX, in_range
 
 BEYOND_FLOAT16 = 65520.0
 """The least magnitude that float16 rounds to infinity."""
@@ -159,6 +160,7 @@ class DeviceStage(ChunkApplier):
         simple = chunk.slot != VARIANCE and policy_of(self._nan_policy, chunk.slot) != "skip"
         return self._linear and simple and bool(chunk.sources)
 
+    @in_range(MIX)
     def _apply_batch(self, batch: Batch) -> bool:
         """Return False if it has to be tried again, since the GPU still reads the buffers."""
         first, spec = batch[0], self._spec

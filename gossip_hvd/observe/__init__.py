@@ -5,4 +5,5 @@ transfers. If somebody observes, the recorder also keeps them in a list, ``heard
 costs one comparison an event. ``account`` reads the list and says what each step and each round
 took; ``waits`` adds the waits that leave no event. ``observation`` tells this to a file
 (``lines``), to TensorBoard and to the user's callback. ``analysis/report`` reads these files.
+``gossip_hvd/profiling.py`` shows the same parts of a step to ``torch.profiler`` and Nsight.
 """

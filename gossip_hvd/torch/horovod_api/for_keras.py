@@ -18,6 +18,7 @@ from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, field_of
 from gossip_hvd.torch.core.operations import compat
+from gossip_hvd.torch.core.operations.profiler import connect_profiler
 from gossip_hvd.torch.horovod_api.keras_average import PendingAverage, native
 from gossip_hvd.torch.horovod_api.keras_overlap import HookOverlap
 
@@ -55,6 +56,9 @@ class Torch:
 
     name = "torch"
     hvd = horovod
+
+    def __init__(self) -> None:
+        connect_profiler()
 
     def untraced(self, function: Action) -> Action:
         """The function, excluded from ``torch.compile`` (Keras's ``jit_compile=True``)."""

@@ -9,6 +9,7 @@ import horovod.torch as horovod
 import torch
 
 from gossip_hvd.adapter.framework import NodeAverage
+from gossip_hvd.profiling import REDUCE, in_range
 from gossip_hvd.torch.core.operations.backend import countable
 from gossip_hvd.torch.core.reduction.reduction import NATIVE
 
@@ -23,6 +24,7 @@ def native(variable: Any) -> torch.Tensor:
 class PendingAverage:
     """Starts one all-reduce of these gradients, in dtypes that Horovod supports."""
 
+    @in_range(REDUCE)
     def __init__(self, gradients: Sequence[Any], how: NodeAverage) -> None:
         tensors = [g.to_dense() if g.is_sparse else g for g in gradients]
         if (weight := how.weight * (how.changing() if how.changing else 1.0)) != 1.0:
@@ -46,6 +48,7 @@ class PendingAverage:
         """Return whether ``wait`` would return at once."""
         return self._handle is None or bool(horovod.poll(self._handle))
 
+    @in_range(REDUCE)
     def wait(self) -> list[Any]:
         """Return the averaged gradients."""
         how = self._how

@@ -23,6 +23,7 @@ from gossip_hvd.adapter.framework import Action, Framework, NodeAverage
 from gossip_hvd.adapter.variables_overlap import BucketSource, UpdateRule
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.methods.plan import GRADIENTS
+from gossip_hvd.profiling import PREDICT, in_range
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.horovod_api.keras_average import PendingAverage, native
 
@@ -125,7 +126,9 @@ class HookOverlap:
                 return
             if (factor := unscale * source.trust.scale) != 1:
                 values = [gradient * factor for gradient in values]
-            values = rule.predict(values, [self._variables[i] for i in bucket.fields])
+            values = in_range(PREDICT)(rule.predict)(
+                values, [self._variables[i] for i in bucket.fields]
+            )
         flat = torch.from_numpy(source.flat)
         for i, tensor in zip(bucket.fields, values, strict=True):
             start, parameter = source.layout.offsets[i], self._parameters[i]

@@ -17,6 +17,7 @@ from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.layout import MAX_BUCKET, bucket_bytes
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Facts
+from gossip_hvd.profiling import REDUCE, in_range
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.hooks.outermost import at_end_of_backward
 from gossip_hvd.torch.core.hooks.wrapped import weakly
@@ -426,6 +427,7 @@ class NodeReduction:
             bundle.launched.append(launched)
             self._under_way.append(launched)
 
+    @in_range(REDUCE)
     def _begin(
         self, members: list[Named], prepared: list[tuple[torch.Tensor, Any]], ranks: Any
     ) -> tuple[Any, ...]:
@@ -533,6 +535,7 @@ class NodeReduction:
             return torch.zeros_like(parameter)
         return sparse.nothing(parameter, dims)
 
+    @in_range(REDUCE)
     def _wait(self, launched: Launched) -> list[Any]:
         """What the handles give."""
         return launched.wait(functools.partial(self._facts, launched.members))

@@ -27,6 +27,7 @@ from gossip_hvd.torch.core.checks.merged_weights import weights_to_compare
 from gossip_hvd.torch.core.checks.observers import Observed, Observers
 from gossip_hvd.torch.core.hooks.steps import Closure, StepHooks, after_scaled_steps
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer, weakly
+from gossip_hvd.torch.core.operations.profiler import connect_profiler
 from gossip_hvd.torch.core.reduction.ddp_reduction import DdpReduction
 from gossip_hvd.torch.core.reduction.gradients import Named
 from gossip_hvd.torch.core.reduction.reducers import NodeLoss, Reducers, ReductionOptions
@@ -61,6 +62,7 @@ class Training:
         segments: Segments,
         copies: WeightCopies,
     ) -> None:
+        connect_profiler()
         self.model, self.optimizer = model, optimizer
         self.parameters = TrainedParameters(model, optimizer, named, segments, copies)
         layout = self.parameters.layout()  # It may be refused: then older optimizers lose nothing.

@@ -29,6 +29,7 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.backward import SPIKE
 from gossip_hvd.methods import Method
+from gossip_hvd.profiling import PREDICT, in_range
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, flat
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
 from gossip_hvd.torch.core.operations import compat
@@ -160,12 +161,14 @@ class Predictions(ReadyGradients):
             norms = host_norms([*map(self._gradients.__getitem__, fields)])
             self._measured.update(zip(fields, norms, strict=True))
 
+    @in_range(PREDICT)
     def read(self, chunk: Chunk, out: Bytes) -> None:
         """Write ŷ."""
         places, values = self._open(chunk, out)
         runs = self._tensors.runs_in(chunk, places)
         self._step.write(runs, self._gradients, self.trust.scale, values)
 
+    @in_range(PREDICT)
     def packed(self, chunks: Sequence[Chunk]) -> torch.Tensor:
         """Return ŷ of a batch on a GPU."""
         assert self._device is not None
