@@ -44,8 +44,12 @@ from gossip_hvd.settings import (
 )
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import AUTO, Sites, read
+from gossip_hvd.transport import FAR
+from gossip_hvd.transport.backlog import tcp_sockets
 from gossip_hvd.transport.emulated import EmulatedLink
 from gossip_hvd.transport.mpi.implementations import launcher_rank
+from gossip_hvd.transport.mpi.paths import near_connections
+from gossip_hvd.transport.rdma import unused_rdma_warning
 from gossip_hvd.transport.sockets.communicator import Network
 from gossip_hvd.transport.world import World
 
@@ -180,7 +184,9 @@ def init(
                 "Horovod is already initialised: replace `import horovod.… as hvd` by "
                 "`import gossip_hvd.… as hvd` and call only its init()."
             )
+        not_of_the_job = tcp_sockets()
         _session = _start(arguments, network, fault_tolerant)
+        _warn_of_unused_rdma(_session, tcp_sockets() - not_of_the_job)
         hand_down(lambda: {name: number(name) for name in NUMBERS} if _session else {})
         if (folder := setting("OBSERVE")) is not None:
             _session.observe(Wanted(Path(folder)))
@@ -362,6 +368,15 @@ def _start(
     except ConfigError:
         watch.close()  # The program may catch the error, go on without us, and end MPI.
         raise
+
+
+def _warn_of_unused_rdma(session: Session, sockets: set[int]) -> None:
+    """The job's TCP connections show what MPI has chosen, whatever its settings say."""
+    if session.world.rank:
+        return
+    over_mpi = type(session.world) is World  # Its subclasses use this library's sockets.
+    if warning := unused_rdma_warning(near_connections(sockets, FAR), over_mpi=over_mpi):
+        log.warning("gossip_hvd: %s", warning)
 
 
 def _set_up_the_log() -> None:
