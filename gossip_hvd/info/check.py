@@ -64,15 +64,15 @@ def check(ranks: int = 2) -> Iterator[Finding]:
     """Run the whole self-test.
 
     Args:
-        ranks: number of processes, all on this machine; half of them form a node.
+        ranks: number of processes, all on this machine; an even number forms two nodes.
 
     Yields:
         Each result as soon as it is known.
     """
-    node_size = max(1, ranks // 2)
+    node_size = 1 if ranks % 2 else ranks // 2
     if importlib.util.find_spec("torch") and not importlib.util.find_spec("horovod"):
         yield Finding("Horovod", "none", "is not installed; only gossip_hvd.torch.ddp works")
-        yield from _run("torchrun", ranks, node_size if ranks % node_size == 0 else 1, "ddp")
+        yield from _run("torchrun", ranks, node_size, "ddp")
         return
     if not importlib.util.find_spec("mpi4py"):
         yield Finding("mpi4py", "FAIL", "is missing; jobs with MPI need it: pip install mpi4py")
@@ -82,7 +82,8 @@ def check(ranks: int = 2) -> Iterator[Finding]:
     yield from _launcher("horovodrun", ranks)
     if mpirun[0].verdict == "FAIL":
         return
-    parts = {"torch": ("torch",), "keras": ("tensorflow", "keras")}
+    backend = "torch" if os.environ.get("KERAS_BACKEND") == "torch" else "tensorflow"
+    parts = {"torch": ("torch",), "keras": (backend, "keras")}
     for part, modules in parts.items():
         absent = [name for name in modules if importlib.util.find_spec(name) is None]
         if absent:

@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import importlib
 import json
+import os
 import sys
 from pathlib import Path
+from typing import Any
 
+from gossip_hvd.info.gpu_check import check_gpu, select_gpu
 from gossip_hvd.info.launch import gpus
 from gossip_hvd.transport import mpi
 from gossip_hvd.transport.mpi.implementations import LIBRARY, SUPPORTED, library_name
@@ -31,21 +34,28 @@ def main() -> None:
         _say(rank, "MPI library", *_library())
         return
     if part == "ddp":
-        rank, found = importlib.import_module("gossip_hvd.torch.selftests.with_ddp").checks(
-            node_size
-        )
-        for name, problem in found:
-            _say(rank, f"torchrun: {name}", "FAIL" if problem else "ok", problem)
+        _check_under_torchrun(node_size)
         return
     # Import the framework before MPI, as every script does: TensorFlow has its own copy of hwloc,
     # and the process crashes if Open MPI was loaded first.
-    program = importlib.import_module(PROGRAMS[part])
+    program: Any = importlib.import_module(PROGRAMS[part])
     rank, size = _start()
+    select_gpu(program, rank)
     for name, problem in program.checks(node_size):
         _say(rank, f"{part}: {name}", "FAIL" if problem else "ok", problem)
     _say(rank, f"{part}: Horovod and mpi4py on one MPI", *_one_mpi())
-    if part == "torch":
-        _say(rank, "GPU", *program.gpu(size, gpus()))
+    _say(rank, "GPU" if part == "torch" else f"{part}: GPU", *check_gpu(program, size, gpus()))
+
+
+def _check_under_torchrun(node_size: int) -> None:
+    """Run the tests of ``attach``, which needs neither Horovod nor MPI."""
+    program: Any = importlib.import_module("gossip_hvd.torch.selftests.with_ddp")
+    rank, size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    select_gpu(program, rank)
+    with program.process_group(size):
+        for name, problem in program.checks(node_size):
+            _say(rank, f"torchrun: {name}", "FAIL" if problem else "ok", problem)
+        _say(rank, "torchrun: GPU", *check_gpu(program, size, gpus()))
 
 
 def _start() -> tuple[int, int]:

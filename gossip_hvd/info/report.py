@@ -163,8 +163,9 @@ def horovod_build() -> dict[str, Any]:
     """What Horovod was built for; imports none of it.
 
     Returns:
-        ``folder``; ``frameworks`` with the version that Horovod was ``built`` for and the one that
-        is ``installed``; ``libraries``; ``nccl``, whether it uses NCCL. Empty without Horovod.
+        ``folder``; ``frameworks`` with the version that Horovod was ``built`` for, the one that is
+        ``installed``, and whether that part uses ``nccl``; ``libraries``; ``nccl``, whether any
+        part does. Empty without Horovod.
     """
     spec = importlib.util.find_spec("horovod")
     if spec is None or not spec.submodule_search_locations:
@@ -175,18 +176,20 @@ def horovod_build() -> dict[str, Any]:
     except (OSError, ValueError):
         metadata = {}
     libraries = sorted(folder.glob("*/mpi_lib*.so"))
+    with_nccl = {path.parent.name for path in libraries if b"NCCLAllreduce" in path.read_bytes()}
     return {
         "folder": f"{folder}",
         "frameworks": {
             name: {
                 "built": metadata[name],
                 "installed": next(filter(None, map(version_of, packages)), ""),
+                "nccl": name.removeprefix("py") in with_nccl,
             }
             for name, packages in FRAMEWORKS.items()
             if name in metadata
         },
         "libraries": [f"{path.relative_to(folder)}" for path in libraries],
-        "nccl": any(b"NCCLAllreduce" in path.read_bytes() for path in libraries),
+        "nccl": bool(with_nccl),
     }
 
 
@@ -194,9 +197,13 @@ def horovod_lines(built: dict[str, Any]) -> list[str]:
     """The result of ``horovod_build`` as text; says if it was built for another version."""
     if not built:
         return ["is not installed: make setup builds it, or the recipe in docs/getting-started.md"]
-    lines = [f"in {built['folder']}, {'with' if built['nccl'] else 'without'} NCCL for GPU tensors"]
+    lines = [f"in {built['folder']}"]
     for name, one in built["frameworks"].items():
         same = one["built"].partition("+")[0] == one["installed"].partition("+")[0]
         other = "" if same else f"; {one['installed'] or 'none'} is installed: build Horovod anew"
-        lines.append(f"built for {name} {one['built']}{other}")
+        nccl = "with" if one["nccl"] else "without"
+        averages = "" if one["nccl"] else ", which are averaged in host memory"
+        lines.append(
+            f"built for {name} {one['built']}, {nccl} NCCL for GPU tensors{averages}{other}"
+        )
     return lines

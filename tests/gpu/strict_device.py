@@ -2,7 +2,7 @@
 
 Its tensors are not on the CPU: they have no ``numpy()``, no address that the host can read, and do
 not mix with the host's. PyTorch runs their backward on its device thread. Its streams are those of
-``stand_in``, which work as late as they may. Horovod cannot use it, so a node has one rank.
+``stand_in``, which work as late as they may. Horovod cannot use it, and gets copies instead.
 ``LazyStreams.memory`` counts its live bytes, and limits them.
 
 Within ``without_float64`` it has the limits of Apple's MPS instead.

@@ -134,7 +134,7 @@ def test_the_wheel_works_with_an_installed_horovod(wheel: Path, tmp_path: Path) 
     assert report["gossip_hvd"] == __version__
     assert report["horovod"]["folder"] == f"{HERE.packages / 'horovod'}"
     verdicts = {one["name"]: one["verdict"] for one in report["check"]}
-    assert verdicts.pop("GPU") in ("ok", "none")
+    assert {verdicts.pop("GPU"), verdicts.pop("keras: GPU")} <= {"ok", "none"}
     assert set(verdicts.values()) == {"ok"}, report["check"]
     for framework in ("torch", "keras"):
         for scope in ("node", "world"):

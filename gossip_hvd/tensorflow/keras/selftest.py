@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -11,12 +13,18 @@ import keras
 import numpy as np
 
 import gossip_hvd.tensorflow.keras as hvd
+from gossip_hvd.tensorflow.keras.backend import framework
 
 RATE = 0.5
+GPUS = (
+    import_module("gossip_hvd.torch.selftests.gpus").TorchGpus()
+    if framework().name == "torch"
+    else import_module("gossip_hvd.tensorflow.gpus").TensorFlowGpus()
+)
 
 
 def checks(node_size: int) -> Iterator[tuple[str, str]]:
-    """Run every check; all ranks must.
+    """Run every check on the CPU; all ranks must.
 
     Args:
         node_size: ranks of a virtual node.
@@ -24,12 +32,42 @@ def checks(node_size: int) -> Iterator[tuple[str, str]]:
     Yields:
         The name of each check, and its error; an empty text if it has passed.
     """
-    for scope in ("node", "world"):
-        hvd.init(horovod_scope=scope, node_size=node_size)
-        yield f"scope {scope}, all-reduce", _allreduce()
-        yield f"scope {scope}, crossover", _crossover()
-        yield f"scope {scope}, save and restore", _save_and_restore()
-        hvd.shutdown()
+    with _on_the_cpu():
+        for scope in ("node", "world"):
+            hvd.init(horovod_scope=scope, node_size=node_size)
+            yield f"scope {scope}, all-reduce", _allreduce()
+            yield f"scope {scope}, crossover", _crossover()
+            yield f"scope {scope}, save and restore", _save_and_restore()
+            hvd.shutdown()
+
+
+def uses_nccl() -> bool:
+    """Whether Horovod averages the backend's GPU tensors with NCCL."""
+    return bool(hvd.nccl_built())
+
+
+def steps_on_gpu(node_size: int) -> str:
+    """Train by all-reduce and by gossip; return what is wrong, or an empty text. All ranks call."""
+    hvd.init(horovod_scope="node", node_size=node_size)
+    problems = _allreduce(), _crossover(), _placement()
+    hvd.shutdown()
+    return "; ".join(filter(None, problems))
+
+
+def _on_the_cpu() -> AbstractContextManager[object]:
+    """Keep models off a GPU, which NCCL would not let the ranks share."""
+    if not GPUS.count():
+        return nullcontext()
+    scope = keras.device if framework().name == "torch" else import_module("tensorflow").device
+    on_the_cpu: AbstractContextManager[object] = scope("cpu:0")
+    return on_the_cpu
+
+
+def _placement() -> str:
+    """Keras puts new weights on the GPU."""
+    weight = keras.layers.Dense(1).add_weight(name="placed", shape=(1,))
+    device = f"{(weight if hasattr(weight, 'device') else weight.value).device}"
+    return "Keras has put the weights on the CPU" if "cpu" in device.lower() else ""
 
 
 def _mean_output(_: Any, output: Any) -> Any:
@@ -75,7 +113,9 @@ def _allreduce() -> str:
     model = _model(1.0, "allreduce")
     _fit(model, float(hvd.rank()))
     wanted = 1.0 - RATE * (hvd.size() - 1) / 2
-    return "" if _weight(model) == wanted else f"weight {_weight(model)}, expected {wanted}"
+    return (
+        "" if abs(_weight(model) - wanted) < 1e-5 else f"weight {_weight(model)}, expected {wanted}"
+    )
 
 
 def _crossover() -> str:

@@ -10,7 +10,7 @@ import torch
 
 from gossip_hvd.adapter.framework import NodeAverage
 from gossip_hvd.profiling import REDUCE, in_range
-from gossip_hvd.torch.core.operations.backend import countable
+from gossip_hvd.torch.core.operations.backend import countable, on_supported_device
 from gossip_hvd.torch.core.reduction.reduction import NATIVE
 
 
@@ -35,6 +35,7 @@ class PendingAverage:
         real = [torch.view_as_real(g) if g.is_complex() else g for g in tensors]
         wide = [g if g.dtype in NATIVE else g.float() for g in real]
         packed, self._contexts = zip(*(how.compression.compress(g) for g in wide), strict=True)
+        packed = tuple(map(on_supported_device, packed))
         self._handle = horovod.grouped_allreduce_async(
             [countable(g, "a gradient of shape", g.shape).detach().contiguous() for g in packed],
             op=how.op,
@@ -57,7 +58,7 @@ class PendingAverage:
             self._handle = None
             unpacked = map(how.compression.decompress, reduced, self._contexts)
             self._tensors = [
-                torch.view_as_complex(r) if g.is_complex() else r.to(g.dtype)
+                (torch.view_as_complex(r) if g.is_complex() else r).to(g)
                 for r, g in zip(unpacked, self._tensors, strict=True)
             ]
         return self._tensors if how.factor == 1.0 else [g * how.factor for g in self._tensors]

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 import torch
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.torch.selftests.gpus import TorchGpus
 
 RATE = 0.5
+CPU = torch.device("cpu")
+GPUS = TorchGpus()
 
 
 def checks(node_size: int) -> Iterator[tuple[str, str]]:
@@ -30,40 +33,31 @@ def checks(node_size: int) -> Iterator[tuple[str, str]]:
         hvd.shutdown()
 
 
-def gpu(ranks: int, gpus: Sequence[str]) -> tuple[str, str]:
-    """Try an all-reduce on GPUs; all ranks must call this.
+def uses_nccl() -> bool:
+    """Whether Horovod averages GPU tensors with NCCL."""
+    return bool(hvd.nccl_built())
 
-    Args:
-        ranks: the number of ranks on this machine.
-        gpus: names of this machine's GPUs, from their driver.
 
-    Returns:
-        ``"ok"``, ``"none"`` (not tried) or ``"FAIL"``, and a sentence that says more.
-    """
-    if not torch.cuda.is_available():
-        if torch.version.cuda and gpus:
-            built = f"PyTorch for CUDA {torch.version.cuda}"
-            return "FAIL", f"{built} cannot use {gpus[0]}: is the driver too old?"
-        return "none", f"PyTorch {torch.__version__} sees no GPU; tensors on GPUs were not tried"
-    name, cards = torch.cuda.get_device_name(0), torch.cuda.device_count()
-    if not hvd.nccl_built():
-        return "none", f"{name}; Horovod has no NCCL, so averages are copied through the host"
-    if cards < ranks:
-        return "none", f"{name}; NCCL takes one GPU a rank, and {ranks} ranks see {cards}"
-    hvd.init(horovod_scope="world")
-    torch.cuda.set_device(hvd.local_rank())
-    own = torch.full((4,), float(hvd.rank()), device="cuda")
-    mean, expected = float(hvd.allreduce(own, name="gpu")[0]), (hvd.size() - 1) / 2
+def steps_on_gpu(node_size: int) -> str:
+    """Train on the current GPU; see ``steps_on``."""
+    return steps_on(torch.device("cuda", torch.cuda.current_device()), node_size)
+
+
+def steps_on(device: torch.device, node_size: int) -> str:
+    """Train by all-reduce and by gossip; return what is wrong, or an empty text. All ranks call."""
+    hvd.init(horovod_scope="node", node_size=node_size)
+    problems = _allreduce(device), _crossover(device)
     hvd.shutdown()
-    if mean != expected:
-        return "FAIL", f"{name}: the mean over ranks is {mean}, expected {expected}"
-    return "ok", f"{name}, averaged by NCCL"
+    return "; ".join(filter(None, problems))
 
 
-def _model(value: float, method: str) -> tuple[torch.nn.Linear, torch.optim.Optimizer]:
+def _model(
+    value: float, method: str, device: torch.device = CPU
+) -> tuple[torch.nn.Linear, torch.optim.Optimizer]:
     """A model of one weight, and its distributed optimizer."""
     model = torch.nn.Linear(1, 1, bias=False)
     torch.nn.init.constant_(model.weight, value)
+    model.to(device)
     optimizer = torch.optim.SGD(model.parameters(), lr=RATE, momentum=0.5)
     return model, hvd.DistributedOptimizer(
         optimizer, named_parameters=model.named_parameters(), method=method
@@ -87,17 +81,21 @@ def _mean(value: float) -> float:
     return float(hvd.allreduce(mine, name="mean")[0])
 
 
-def _allreduce() -> str:
+def _allreduce(device: torch.device = CPU) -> str:
     """Check that a step uses the mean gradient of all ranks."""
-    model, optimizer = _model(1.0, "allreduce")
+    model, optimizer = _model(1.0, "allreduce", device)
     _step(model, optimizer, float(hvd.rank()))
     expected = 1.0 - RATE * (hvd.size() - 1) / 2
-    return "" if _weight(model) == expected else f"weight {_weight(model)}, expected {expected}"
+    return (
+        ""
+        if abs(_weight(model) - expected) < 1e-5
+        else f"weight {_weight(model)}, expected {expected}"
+    )
 
 
-def _crossover() -> str:
+def _crossover(device: torch.device = CPU) -> str:
     """Check that gossip keeps the mean of all replicas."""
-    model, optimizer = _model(float(hvd.node()), "crossover")
+    model, optimizer = _model(float(hvd.node()), "crossover", device)
     before = _mean(_weight(model))
     for _ in range(6):
         _step(model, optimizer, 0.0)

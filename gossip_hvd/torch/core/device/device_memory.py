@@ -32,7 +32,7 @@ from gossip_hvd.torch.core.device.cuda import Streams
 from gossip_hvd.torch.core.device.tensor_memory import History, Part, TorchMemory, flat, whole
 from gossip_hvd.torch.core.device.top_k import DeviceTopK
 from gossip_hvd.torch.core.operations import compat
-from gossip_hvd.torch.core.operations.backend import horovod
+from gossip_hvd.torch.core.operations.backend import horovod, supports_device
 
 RESERVE = 10**9
 """Bytes of a GPU that stay free beyond the program's peak, for the scratch memory of a batch."""
@@ -111,7 +111,7 @@ class DeviceMemory(TorchMemory, Device):
 
     def __init__(self, streams: Streams, node: NodeGroup | None, *model: Any) -> None:
         self.streams, self._device, self._node = streams, streams.device, node
-        self.can_broadcast = node is not None
+        self.can_broadcast = node is not None and supports_device(self._device)
         self._unsaved: list[Event] = []
         self._reduced_versions: list[int] | None = None
         self._last_peak = 0

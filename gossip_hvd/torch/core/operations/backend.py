@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import time
 from collections.abc import Callable
-from functools import lru_cache
+from functools import cache, lru_cache
 from importlib import import_module
 from typing import Any
 
@@ -14,6 +15,8 @@ import torch
 from gossip_hvd.collectives import counting
 from gossip_hvd.failures.waits import Facts, waiting
 from gossip_hvd.job import session
+
+log = logging.getLogger("gossip_hvd")
 
 SPIN = 1e-2
 """Seconds for which a wait for Horovod only yields its core; then it sleeps between two tests.
@@ -39,6 +42,34 @@ class _Backend:
 
 
 horovod: Any = _Backend()
+
+
+def supports_device(device: torch.device) -> bool:
+    """Whether the backend takes tensors of this device.
+
+    A Horovod that was built without CUDA accepts a CUDA tensor, and then aborts the process from
+    its background thread. It knows no other accelerators. ``torch.distributed`` decides for itself.
+    """
+    if device.type == "cpu" or not hasattr(horovod, "cuda_built"):
+        return True
+    return device.type == "cuda" and bool(horovod.cuda_built() or horovod.rocm_built())
+
+
+def on_supported_device(tensor: torch.Tensor) -> torch.Tensor:
+    """The tensor itself if the backend takes its device, else a copy in host memory."""
+    if tensor.is_cpu or supports_device(tensor.device):
+        return tensor
+    if tensor.is_cuda and not session.current().world.rank:
+        _warn_of_copies()
+    return tensor.cpu()
+
+
+@cache
+def _warn_of_copies() -> None:
+    log.warning(
+        "gossip_hvd: Horovod was built without CUDA, so it averages GPU tensors in host memory, "
+        "and waits for each copy. For speed, build it with NCCL: make setup DEVICE=cuda."
+    )
 
 
 def watched(handle: int, facts: Callable[[], Facts]) -> Any:

@@ -23,7 +23,7 @@ from gossip_hvd.collectives.reductions import OVER_THE_WORLD, reduction
 from gossip_hvd.errors import failing_as
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.operations import compat
-from gossip_hvd.torch.core.operations.backend import countable, watched
+from gossip_hvd.torch.core.operations.backend import countable, on_supported_device, watched
 from gossip_hvd.torch.core.operations.process_sets import NodeProcessSet, horovod_set, number_of
 from gossip_hvd.torch.core.operations.refused import RefusedError
 from gossip_hvd.torch.core.operations.tensors import (
@@ -160,7 +160,9 @@ def begin(
             for one in results:
                 countable(one, f"the result of {kind}", name, rows=True)
         if kind == "alltoall":
-            return restored(results[0], tensors[0]), results[1]
+            splits = details.get("splits")
+            received = results[1].to(splits.device) if torch.is_tensor(splits) else results[1]
+            return restored(results[0], tensors[0]), received
         outputs = [_deliver(t, r, inplace) for t, r in zip(tensors, results, strict=True)]
         return tuple(outputs) if grouped else outputs[0]
 
@@ -207,7 +209,8 @@ def _start_horovod(
     elif kind == "broadcast":
         arguments["root_rank"] = details["root"]
     elif kind == "alltoall":
-        arguments["splits"] = details["splits"]
+        splits = details["splits"]
+        arguments["splits"] = on_supported_device(splits) if torch.is_tensor(splits) else splits
     return function(sources if grouped else sources[0], **arguments)
 
 

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.torch.core.operations.backend import on_supported_device
 
 BFLOAT16 = np.dtype(ml_dtypes.bfloat16)
 SUPPORTED = {
@@ -39,8 +40,8 @@ def staged(
 
     Args:
         tensor: any dense tensor.
-        for_horovod: whether Horovod sends it, which accepts any device, but no bfloat16, booleans
-            or complex numbers. Otherwise MPI does, from the host's memory.
+        for_horovod: whether Horovod sends it, which accepts the devices that it was built for, but
+            no bfloat16, booleans or complex numbers. Otherwise MPI does, from the host's memory.
         reducing: whether it is reduced; Horovod reduces no integers of less than 32 bits.
 
     Raises:
@@ -52,7 +53,7 @@ def staged(
     if tensor.is_complex():
         tensor = torch.view_as_real(tensor.resolve_conj())
     if for_horovod:
-        tensor = tensor.to(FOR_HOROVOD.get(tensor.dtype, tensor.dtype))
+        tensor = on_supported_device(tensor).to(FOR_HOROVOD.get(tensor.dtype, tensor.dtype))
         if reducing and tensor.dtype in SMALL_INTEGERS:
             tensor = tensor.int()
     else:

@@ -22,7 +22,7 @@ from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.hooks.outermost import at_end_of_backward
 from gossip_hvd.torch.core.hooks.wrapped import weakly
 from gossip_hvd.torch.core.operations import compat
-from gossip_hvd.torch.core.operations.backend import countable, watched
+from gossip_hvd.torch.core.operations.backend import countable, on_supported_device, watched
 from gossip_hvd.torch.core.operations.backend import horovod as hvd
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor, local
 from gossip_hvd.torch.core.reduction import sparse
@@ -459,7 +459,8 @@ class NodeReduction:
             sums_bfloat16 = getattr(hvd, "sums_bfloat16", None)  # Horovod itself does not.
             tensor = tensor if sums_bfloat16 and sums_bfloat16(tensor) else tensor.float()
         compressed, context = self.options.compression.compress(tensor)
-        return countable(compressed, "the gradient of", member[0]).contiguous(), context
+        compressed = countable(on_supported_device(compressed), "the gradient of", member[0])
+        return compressed.contiguous(), context
 
     def _gradients(self, members: Sequence[Named]) -> list[torch.Tensor]:
         """Return the gradients, weighed, and sparse where those of the node are."""

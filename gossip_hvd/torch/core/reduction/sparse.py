@@ -7,7 +7,7 @@ from typing import Any
 import torch
 
 from gossip_hvd.collectives.counting import warn_before_gathering
-from gossip_hvd.torch.core.operations.backend import countable, horovod
+from gossip_hvd.torch.core.operations.backend import countable, horovod, on_supported_device
 
 DENSE = 1
 """The kind of a dense gradient; see ``kind_of``."""
@@ -23,7 +23,7 @@ def begin(gradient: torch.Tensor, name: str, process_set: Any) -> tuple[int, int
         name: matches ranks.
         process_set: the node's.
     """
-    gradient = gradient.coalesce()
+    gradient = on_supported_device(gradient.coalesce())
     values = gradient.values()
     values = values.to(FOR_HOROVOD.get(values.dtype, values.dtype))
     indices = gradient.indices().t().contiguous()
