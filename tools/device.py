@@ -81,7 +81,7 @@ def choose_device(wanted: str, environment: Environment) -> Device:
     if wanted == "cpu" or (wanted == "auto" and (torch is None or not torch.cuda)):
         return Device(None, "for the CPU")
     if torch is None:
-        raise SetupError("DEVICE=cuda needs PyTorch; say FRAMEWORKS=torch or leave it out.")
+        raise SetupError("Horovod is built for GPUs only with PyTorch, which is not installed.")
     if not torch.cuda:
         raise SetupError(
             f"DEVICE=cuda needs a CUDA build of PyTorch, and {torch.version} is for the CPU: say "

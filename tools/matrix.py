@@ -179,6 +179,7 @@ def tried(venv: Path, result: Result) -> str:
         except ValueError:
             return f"info ended with {run.returncode}: {run.stderr.strip()[-300:]}"
         result.python, result.packages = said["python"], said["packages"]
+        result.packages.setdefault("tensorflow-cpu", result.packages.get("tensorflow", ""))
         result.packages["torch"] = said["horovod"]["frameworks"]["pytorch"]["built"]
         result.mpi = said["mpi"]["library"].partition(",")[0]
         if "Debian" in said["mpi"]["library"]:

@@ -19,10 +19,11 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import ownership
+import tensorflow_build
 import versions
 import wheel_cache
 from console import SetupError, step
-from device import DEVICES, Device, choose_device, cpu_instead
+from device import DEVICES, Device, choose_device, cpu_instead, installed_torch
 from environment import Environment, contents_hash
 from failures import explain
 from horovod_build import build_wheel, join_wheels, made_from
@@ -63,6 +64,12 @@ class Choices:
             return (*self.frameworks, "examples")
         tested_with = (extra for name in self.frameworks for extra in TESTED_WITH[name])
         return (*self.frameworks, *tested_with, "dev")
+
+    @property
+    def wants_gpu_tensorflow(self) -> bool:
+        """Whether TensorFlow is installed, and is to use GPUs if it can."""
+        has_tensorflow = "tensorflow" in self.frameworks
+        return has_tensorflow and tensorflow_build.wants_gpus(self.device, self.environment)
 
     @property
     def pins(self) -> dict[str, str]:
@@ -157,6 +164,8 @@ def forecast(choices: Choices) -> str:
     if "torch" in missing:
         lines.append("If pip takes PyTorch's CUDA build, as from its default index: 3 GB, and")
         lines.append("several minutes more. For the CPU build see docs/getting-started.md.")
+    if "tensorflow" in missing and choices.wants_gpu_tensorflow:
+        lines.append("TensorFlow's GPU build is 3 GB more, if it can be installed.")
     if change:
         lines.insert(0, f"The environment is made anew, without packages that you added: {change}.")
     return "".join(f"      {line}\n" for line in lines)
@@ -253,21 +262,47 @@ def install_packages(choices: Choices) -> str:
     """Install this package in place, with its extras; again if the clone has moved."""
     environment = choices.environment
     sources = (PROJECT / "pyproject.toml", PROJECT / "setup.py", environment.constraints)
-    key = "\n".join([*choices.extras, *map(contents_hash, sources), f"{PROJECT}"])
-    if environment.is_current("packages", key):
-        return "all there"
-    extras = ",".join(choices.extras)
-    # A build of mpi4py in pip's cache may be linked to the MPI of another environment.
-    environment.install("--no-cache-dir", "mpi4py", log="mpi4py.log")
-    environment.install("--no-build-isolation", "-e", f"{PROJECT}[{extras}]", log="packages.log")
-    environment.write_record("packages", key)
-    return f"installed gossip_hvd[{extras}]"
+    inputs = [*choices.extras, *map(contents_hash, sources), f"{PROJECT}"]
+    if choices.wants_gpu_tensorflow:
+        inputs.append("TensorFlow for GPUs")
+    key, done = "\n".join(inputs), "all there"
+    if not environment.is_current("packages", key):
+        environment.write_record("packages", "")
+        # A build of mpi4py in pip's cache may be linked to the MPI of another environment.
+        environment.install("--no-cache-dir", "mpi4py", log="mpi4py.log")
+        install_frameworks(choices)
+        environment.write_record("packages", key)
+        done = f"installed gossip_hvd[{','.join(choices.extras)}]"
+    if "tensorflow" not in choices.frameworks:
+        return done
+    return f"{done}; {tensorflow_build.describe(choices.device, environment)}"
+
+
+def install_frameworks(choices: Choices) -> None:
+    """Install the extras; TensorFlow's GPU build comes last, since it depends on PyTorch's."""
+    environment, wants_gpus = choices.environment, choices.wants_gpu_tensorflow
+    adds_torch = "torch" in choices.frameworks and installed_torch(environment) is None
+    if adds_torch or ("tensorflow" in choices.frameworks and not wants_gpus):
+        tensorflow_build.remove_gpu_build(environment)
+    if wants_gpus:
+        install_extras(environment, [name for name in choices.extras if name != "tensorflow"])
+        if not tensorflow_build.has_cuda_torch(environment):
+            tensorflow_build.install_gpu_build(environment, choices.pins["tensorflow-cpu"])
+            return
+        tensorflow_build.remove_gpu_build(environment)
+    install_extras(environment, choices.extras)
+
+
+def install_extras(environment: Environment, extras: Sequence[str]) -> None:
+    """Install this package in place; its extra ``tensorflow`` is the build for the CPU."""
+    package = f"{PROJECT}[{','.join(extras)}]"
+    environment.install("--no-build-isolation", "-e", package, log="packages.log")
 
 
 def install_horovod(choices: Choices) -> str:
     """Install Horovod from the cache or build it, if anything that it depends on has changed."""
     environment, version = choices.environment, choices.pins["horovod"]
-    device = choose_device(choices.device, environment)
+    device = choose_device(choices.device if "torch" in choices.frameworks else "cpu", environment)
     failed, _, reason = environment.record("horovod-cuda-failed").partition("\n")
     parts = {name: horovod_parts(choices, name, device) for name in choices.frameworks}
     if choices.device == "auto" and failed == wheel_cache.key_of(parts.get("torch", {})):
@@ -319,7 +354,11 @@ def provide_wheel(
 
 
 def device_of(framework: str, device: Device) -> Device:
-    """What a framework's part is built for; TensorFlow's wheels for the CPU allow no GPU."""
+    """What a framework's part is built for.
+
+    Horovod's GPU operations for TensorFlow call a function that TensorFlow no longer has. Its CPU
+    operations also serve a TensorFlow for GPUs, which copies their tensors through the host.
+    """
     return device if framework == "torch" else Device(None, "for the CPU")
 
 
