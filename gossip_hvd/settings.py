@@ -12,6 +12,7 @@ from typing import Any
 
 from gossip_hvd.addresses import read_address, read_addresses, read_listen_address
 from gossip_hvd.errors import ConfigError, nearest, unknown
+from gossip_hvd.methods.recipes import RECIPE_NAMES
 from gossip_hvd.methods.registry import ALIASES, METHODS
 from gossip_hvd.quantities import read_rate, read_ratio, read_time
 from gossip_hvd.topology import sites
@@ -148,6 +149,13 @@ VARIABLES: dict[str, Variable] = {
         f"one of {', '.join(sorted(METHODS))}",
         "how nodes train together",
         (*METHODS, *ALIASES),
+    ),
+    "RECIPE": Variable(
+        _name_of(RECIPE_NAMES),
+        None,
+        f"one of {', '.join(RECIPE_NAMES)}",
+        "the recipe of a program that names none; auto lets the job choose timing and bits",
+        RECIPE_NAMES,
     ),
     "SEED": Variable(int, 0, "an integer", "seed of every random choice of peers"),
     "STALL_WARNING": Variable(

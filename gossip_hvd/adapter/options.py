@@ -17,7 +17,7 @@ from gossip_hvd.engine.chunks import wire_dtypes
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.job.notices import Start
 from gossip_hvd.methods import Method, method_of
-from gossip_hvd.methods.plan import BACKWARD, LONGEST, PAPERS, TIMINGS
+from gossip_hvd.methods.plan import BACKWARD, LONGEST, PAPERS, TIMINGS, WEIGHTS
 from gossip_hvd.methods.recipes import RECIPES, take_recipe
 from gossip_hvd.settings import given, setting
 from gossip_hvd.transport.traffic import Traffic
@@ -27,8 +27,13 @@ FEWEST_ASKS = 4
 PIECE, CELL = 1 << 18, 1 << 22
 WIRE_DTYPES = (None, *(name for name, codec in CODECS.items() if codec.gossips))
 
+NOTHING_TO_CHOOSE = (
+    "recipe='auto' has no effect: this method and the options beside it leave neither timing nor "
+    "wire_dtype to choose."
+)
+
 Timing = Literal["backward", "blocking", "delayed", "auto", "atc", "awc"]
-RecipeName = Literal["accurate", "decentralized", "sparse"]
+RecipeName = Literal["auto", "accurate", "decentralized", "sparse"]
 NanPolicy = Literal["raise", "skip", "ignore"]
 WireDtype = Literal[
     "int8", "int6", "int4", "bfloat16", "float16", "auto",
@@ -47,7 +52,7 @@ class EngineOptions:
         timing: ``"backward"`` overlaps the exchange with the backward pass; ``"atc"`` (given as
             ``"blocking"`` too) exchanges after the local step; ``"awc"`` (``"delayed"``) exchanges
             during the next forward and backward, and merges at their end. With ``"auto"``, here or
-            as ``wire_dtype``, the job measures its first rounds and chooses (``engine.choice``).
+            as ``wire_dtype``, the job measures its link and chooses (``engine.tuner``).
         staleness: with ``"awc"``, how many rounds late an exchange may be merged; nodes then mix
             more slowly (see ``damping`` in ``methods/plan.py``).
         wire_dtype: ``"int8"``, ``"int6"`` or ``"int4"`` sends each weight in so many bits, relative
@@ -147,20 +152,58 @@ def choose(
         options: all other keyword arguments.
         blocks: why the adapter cannot overlap a method with backward; empty if it can.
     """
+    options.update(recipe_from_environment(method, options))
     recipe, bits = options.get("recipe"), options.get("bits")
     method, default = take_recipe(method, options), options.get("timing") is None
     common = EngineOptions.take(options)
     chosen = method_of(setting("METHOD", method), EngineOptions.names(), **options)
+    if recipe == AUTO:
+        common = _left_to_the_tuner(chosen, common, default_timing=default)
+        default = default and common.timing != AUTO
     if chosen.needs.shared:
         common, default = _for_a_shared_model(chosen, common, default=default), False
     reason = ""
     if default or common.timing == BACKWARD:
         reason = blocks(chosen) or why_it_blocks(chosen)
         common = replace(common, timing="atc" if reason else BACKWARD)
-    loud = not given("METHOD", method) or bool(reason and not default)
+    is_named = given("METHOD", method) or recipe == AUTO
+    loud = not is_named or bool(reason and not default)
     note = _fewer_bits(chosen, common.timing, recipe if bits is None else None)
-    start = Start(chosen.name, common.timing, reason, given("METHOD", method), loud, note)
-    return chosen, common, start
+    if recipe == AUTO and AUTO not in (common.timing, common.wire_dtype):
+        loud, note = True, NOTHING_TO_CHOOSE
+    return chosen, common, Start(chosen.name, common.timing, reason, is_named, loud, note)
+
+
+def recipe_from_environment(
+    method: str | Method | None, options: Mapping[str, Any]
+) -> dict[str, str]:
+    """Return the option that ``GOSSIP_HVD_RECIPE`` adds; none if the program's arguments win.
+
+    Raises:
+        ConfigError: if the environment names both a method and a recipe that chooses the method.
+    """
+    recipe = None if options.get("recipe") is not None else setting("RECIPE")
+    if recipe is None or (recipe != AUTO and method is not None):
+        return {}
+    if recipe != AUTO and given("METHOD"):
+        raise ConfigError(
+            f"GOSSIP_HVD_RECIPE={recipe} beside GOSSIP_HVD_METHOD={setting('METHOD')}: this recipe "
+            "chooses the method; unset one of the two variables."
+        )
+    return {"recipe": recipe}
+
+
+def _left_to_the_tuner(
+    method: Method, given: EngineOptions, *, default_timing: bool
+) -> EngineOptions:
+    """Set timing and wire to ``"auto"`` where the program leaves them open and they matter."""
+    needs = method.needs
+    can_delay = "awc" in needs.timings and needs.late and needs.gossiped
+    if default_timing and (can_delay or method.delayed().reduces_late("awc")):
+        given = replace(given, timing=AUTO)
+    if given.wire_dtype is None and WEIGHTS in needs.gossiped:
+        given = replace(given, wire_dtype=AUTO)
+    return given
 
 
 def _for_a_shared_model(method: Method, given: EngineOptions, *, default: bool) -> EngineOptions:
@@ -181,13 +224,13 @@ def _for_a_shared_model(method: Method, given: EngineOptions, *, default: bool) 
 
 def _fewer_bits(method: Method, timing: str, recipe: str | None) -> str:
     """A sentence if delayed timing gives a quantized all-reduce another bit width; else empty."""
-    blocking = method_of(RECIPES[recipe].method) if recipe else method
+    blocking = method_of(RECIPES[recipe].method) if recipe in RECIPES else method
     usual, delayed = (one.options().get("bits") for one in (blocking, blocking.delayed()))
     if usual == delayed:
         return ""
     if timing == AUTO:
         return f"If 'auto' chooses timing 'delayed', gradients get {delayed} bits, not {usual}."
-    if recipe and timing == "awc":
+    if recipe in RECIPES and timing == "awc":
         return f"With timing 'delayed', recipe {recipe!r} sends {delayed} bits, not {usual}."
     return ""
 

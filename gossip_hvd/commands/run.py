@@ -12,7 +12,12 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any
 
-from gossip_hvd.adapter.options import EngineOptions, choose, following_the_link
+from gossip_hvd.adapter.options import (
+    EngineOptions,
+    choose,
+    following_the_link,
+    recipe_from_environment,
+)
 from gossip_hvd.commands.arguments import home_path, whole
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.failures.output import say
@@ -24,7 +29,7 @@ from gossip_hvd.job.environment import (
 )
 from gossip_hvd.job.package_versions import PACKAGE_OF_FACT, installed_versions, override_advice
 from gossip_hvd.methods import Sparse
-from gossip_hvd.methods.recipes import RECIPES
+from gossip_hvd.methods.recipes import RECIPE_NAMES
 from gossip_hvd.quantities import read_time
 from gossip_hvd.rendezvous.preflight import Checked, check_machines
 from gossip_hvd.rendezvous.run_folder import TASK, new_run_folder
@@ -99,7 +104,7 @@ def _add_arguments_of_training(add: Callable[..., object]) -> None:
     )
     add(
         "--recipe",
-        choices=RECIPES,
+        choices=RECIPE_NAMES,
         help="A recipe chooses what the machines exchange. The default is sparse, which sends "
         "least, unless --method or --wire-dtype is given.",
     )
@@ -250,6 +255,7 @@ def _typed_options(given: argparse.Namespace) -> dict[str, Any]:
 def _options(given: argparse.Namespace) -> dict[str, Any]:
     """Return the options of ``attach``, checked as far as that is possible without the model."""
     options = _typed_options(given)
+    options |= recipe_from_environment(options.get("method"), options)
     if not (options.keys() & {"recipe", "method", "wire_dtype"} or is_set("METHOD")):
         options = {"recipe": "sparse"} | options
     options = following_the_link(options)

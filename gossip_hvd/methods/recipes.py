@@ -1,5 +1,7 @@
 """Recipes: a method and a wire that were measured together, under one name.
 
+``"auto"`` keeps the method, and leaves timing and wire to the job (``engine/tuner.py``).
+
 ``"accurate"`` is for those who want all-reduce's result: all nodes step with one gradient, which
 travels in a few bits. It is not gossip, and every step waits for all nodes: for the whole mean, or
 with ``timing="awc"`` for a small part of it.
@@ -51,6 +53,11 @@ RECIPES = {
     "sparse": Recipe(Sparse(), timing="delayed"),
 }
 
+AUTO = "auto"
+
+RECIPE_NAMES = (AUTO, *RECIPES)
+"""All values of the option ``recipe``."""
+
 
 def take_recipe(method: str | Method | None, options: dict[str, Any]) -> str | Method | None:
     """Replace the option ``recipe`` by what it stands for.
@@ -60,7 +67,7 @@ def take_recipe(method: str | Method | None, options: dict[str, Any]) -> str | M
         options: the user's; loses ``recipe``, and gets its ``wire_dtype`` if it has none.
 
     Returns:
-        The recipe's method; without a recipe, ``method``.
+        The recipe's method; without a recipe or with ``"auto"``, ``method``.
 
     Raises:
         ConfigError: for an unknown recipe, or one beside a method or an option that it lacks.
@@ -68,10 +75,10 @@ def take_recipe(method: str | Method | None, options: dict[str, Any]) -> str | M
     name = options.pop("recipe", None)
     if name != "sparse" and (ratio := options.pop("compression_ratio", None)) is not None:
         raise ConfigError(f"compression_ratio={ratio!r} is an option of recipe='sparse' only.")
-    if name is None:
+    if name is None or name == AUTO:
         return method
     if not isinstance(name, str) or name not in RECIPES:
-        raise unknown("recipe", str(name), RECIPES)
+        raise unknown("recipe", str(name), RECIPE_NAMES)
     if method is not None:
         raise ConfigError(
             f"recipe={name!r} beside method={method!r}: a recipe chooses the method; give one of "

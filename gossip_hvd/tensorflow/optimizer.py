@@ -70,7 +70,9 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         method: how nodes train together: a name or an object from ``gossip_hvd.methods``. By
             default ``GOSSIP_HVD_METHOD``, else ``"crossover"``.
         segments: the parts of the model that have a peer each, as for the Keras adapter.
-        recipe: a tested combination, in place of ``method``. ``"accurate"`` is an all-reduce of
+        recipe: by default ``GOSSIP_HVD_RECIPE``. ``"auto"`` measures the link, and chooses
+            ``timing`` and ``wire_dtype`` for ``method`` unless they are given. The others are
+            tested combinations, in place of ``method``. ``"accurate"`` is an all-reduce of
             gradients quantized to 7 bits, so all nodes keep equal weights. With
             ``timing="delayed"``, also if ``"auto"`` chooses that, it sends 4 bits instead of 7.
             ``"decentralized"`` is gossip with three peers in 4 bits, after 25 steps of all-reduce.

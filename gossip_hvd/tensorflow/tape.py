@@ -90,7 +90,9 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
             the model's own blocks, ``"one"`` for the whole model, a number of equally large parts,
             a function from a variable's path to the name of its segment, or a dict from names of
             segments to lists of paths.
-        recipe: a tested combination, in place of ``method``. ``"accurate"`` is an all-reduce of
+        recipe: by default ``GOSSIP_HVD_RECIPE``. ``"auto"`` measures the link, and chooses
+            ``timing`` and ``wire_dtype`` for ``method`` unless they are given. The others are
+            tested combinations, in place of ``method``. ``"accurate"`` is an all-reduce of
             gradients quantized to 7 bits, so all nodes keep equal weights. A tape refuses
             it with ``timing="delayed"``.
             ``"decentralized"`` is gossip with three peers in 4 bits, after 25 steps of all-reduce.

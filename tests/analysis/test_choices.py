@@ -33,7 +33,7 @@ from gossip_hvd.methods.choices import (
     suitable,
 )
 from gossip_hvd.methods.plan import TIMINGS
-from gossip_hvd.methods.recipes import RECIPES
+from gossip_hvd.methods.recipes import RECIPE_NAMES
 from gossip_hvd.settings import setting
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
@@ -275,7 +275,7 @@ def test_the_matrix_begins_with_the_seed_papers_and_marks_what_was_not_compared(
 def test_the_literal_types_list_what_is_accepted() -> None:
     assert set(get_args(options.Timing)) == {*TIMINGS, "auto"}
     assert set(get_args(options.WireDtype)) == {*options.WIRE_DTYPES, *NARROW, "auto"} - {None}
-    assert set(get_args(options.RecipeName)) == set(RECIPES)
+    assert set(get_args(options.RecipeName)) == set(RECIPE_NAMES)
     assert set(get_args(options.NanPolicy)) == set(NAN_POLICIES)
 
 

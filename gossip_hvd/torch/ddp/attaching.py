@@ -12,7 +12,7 @@ import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parallel import DistributedDataParallel
 
-from gossip_hvd.adapter.options import choose, for_same_batch, specified
+from gossip_hvd.adapter.options import choose, for_same_batch, recipe_from_environment, specified
 from gossip_hvd.adapter.registry import collect_dropped_models, everywhere, running
 from gossip_hvd.adapter.speeds import is_under_run, wants_same_batch
 from gossip_hvd.buffer.blocks import Segments
@@ -109,7 +109,7 @@ def attach(
     offered += [(f"outside.{i}", p) for i, p in enumerate(outside)]
     named = named_of(optimizer, offered)
     unused = bool(options.pop("find_unused_parameters", False))
-    options = specified(**options)
+    options = specified(**options) | recipe_from_environment(method, options)
     if current.sample_weight.wants_same_batch:
         options = for_same_batch(options)
     chosen, engine, _ = choose(method, {**options}, partial(why_unpredicted, type(optimizer)))

@@ -87,7 +87,9 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
             same class take some steps on a small matrix to find them; ``()`` says there are none.
         find_unused_parameters: as in DDP, a gradient stays None if no rank of the node has computed
             it (under all-reduce, no rank at all). By default it becomes zero, as in Horovod.
-        recipe: a tested combination, in place of ``method``. ``"accurate"`` is an all-reduce of
+        recipe: by default ``GOSSIP_HVD_RECIPE``. ``"auto"`` measures the link, and chooses
+            ``timing`` and ``wire_dtype`` for ``method`` unless they are given. The others are
+            tested combinations, in place of ``method``. ``"accurate"`` is an all-reduce of
             gradients quantized to 7 bits, so all nodes keep equal weights. With
             ``timing="delayed"``, also if ``"auto"`` chooses that, it sends 4 bits instead of 7.
             ``"decentralized"`` is gossip with three peers in 4 bits, after 25 steps of all-reduce.

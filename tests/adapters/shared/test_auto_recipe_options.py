@@ -1,0 +1,61 @@
+"""What ``recipe="auto"`` and ``GOSSIP_HVD_RECIPE`` leave to the tuner."""
+
+from __future__ import annotations
+
+import pytest
+
+from gossip_hvd.adapter.effects import of_rounds
+from gossip_hvd.adapter.options import NOTHING_TO_CHOOSE, choose
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.methods import METHODS
+
+
+def resolved(method=None, **options):
+    chosen, engine, _ = choose(method, options)
+    return chosen.name, engine.timing, engine.wire_dtype
+
+
+@pytest.mark.parametrize(
+    ("method", "beside", "expected"),
+    [
+        (None, {}, ("crossover", "auto", "auto")),
+        ("gossip_pga", {"period": 4}, ("gossip_pga", "auto", "auto")),
+        (None, {"timing": "blocking"}, ("crossover", "atc", "auto")),
+        (None, {"timing": "delayed", "staleness": 1}, ("crossover", "awc", "auto")),
+        (None, {"wire_dtype": "bfloat16"}, ("crossover", "auto", "bfloat16")),
+        ("rounded_allreduce", {}, ("rounded_allreduce", "auto", None)),
+        ("allreduce", {}, ("allreduce", "backward", None)),
+    ],
+)
+def test_auto_chooses_what_the_program_leaves_open(method, beside, expected):
+    assert resolved(method, recipe="auto", **beside) == expected
+
+
+@pytest.mark.parametrize("name", sorted(METHODS))
+def test_auto_fits_every_method_or_says_that_it_has_no_effect(name):
+    method, options, start = choose(name, {"recipe": "auto"})
+    assert not list(of_rounds(method, options, "blocks", ["float32"]))
+    is_idle = "auto" not in (options.timing, options.wire_dtype)
+    assert start.loud == (start.note == NOTHING_TO_CHOOSE) == is_idle
+
+
+def test_the_environment_gives_the_recipe_of_a_program_that_names_none(monkeypatch):
+    monkeypatch.setenv("GOSSIP_HVD_RECIPE", "Auto")
+    assert resolved() == ("crossover", "auto", "auto")
+    assert resolved("gossip") == ("gossip", "auto", "auto")
+    assert resolved(recipe="sparse") == ("sparse", "awc", None)
+    monkeypatch.setenv("GOSSIP_HVD_RECIPE", "sparse")
+    assert resolved() == ("sparse", "awc", None)
+    assert resolved("gossip") == ("gossip", "backward", None)
+
+
+def test_the_environment_may_name_a_method_beside_auto_only(monkeypatch):
+    monkeypatch.setenv("GOSSIP_HVD_METHOD", "gossip")
+    monkeypatch.setenv("GOSSIP_HVD_RECIPE", "auto")
+    assert resolved() == ("gossip", "auto", "auto")
+    monkeypatch.setenv("GOSSIP_HVD_RECIPE", "accurate")
+    with pytest.raises(ConfigError, match="unset one of the two"):
+        resolved()
+    monkeypatch.setenv("GOSSIP_HVD_RECIPE", "atuo")
+    with pytest.raises(ConfigError, match="did you mean 'auto'"):
+        resolved()
