@@ -218,7 +218,7 @@ class Model:
     def _engine(self, layout: Layout, memory: Memory, progress: ThreadProgress | None) -> Engine:
         chosen = self.options
         is_plain_gossip = not (why_it_blocks(self.method) or self.method.needs.replicated)
-        has_buckets = is_plain_gossip and of_method(chosen.timing) == "atc" and not self.sharded
+        has_buckets = is_plain_gossip and of_method(chosen.timing) != "awc" and not self.sharded
 
         def make_context(cluster: Cluster, rank: int, wire: Wire, memory: Memory) -> RankContext:
             return RankContext(
@@ -240,8 +240,8 @@ class Model:
                 batch=2 * self.batch_bytes,  # A batch's last bucket may exceed it.
             )
 
-        asked, tuner = Choice(of_method(chosen.timing), chosen.wire_dtype), None
-        if AUTO in asked and not self.method.reduces_late(asked.timing):
+        asked, tuner = Choice(chosen.timing, chosen.wire_dtype), None
+        if AUTO in asked and not self.method.reduces_late(of_method(asked.timing)):
             tuner = AutoTuner(self.method, asked, self.session.notices.tells)
         if self.method.needs.shared and AUTO in self.method.options().values():
             tuner = MethodTuner(self.method, asked, self.session.notices.tells)

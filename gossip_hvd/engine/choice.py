@@ -1,6 +1,7 @@
-"""Which timing and wire a job should use, from the times of its first rounds; no I/O, no clock.
+"""Which timing and wire a job should use, from its measured times; no I/O, no clock.
 
-The candidates are the table of choices' rows of gossip, and ``plan`` uses the same formulas:
+The candidates are the rows of gossip in the table of choices, and the rule is that of ``plan``: the
+first row whose step, times the steps that it needs for the same loss, is about the shortest.
 
     blocking, backward   step = compute + part · exposed(t)
     delayed              step = compute + part · max(0, pipelined(t) − compute)
@@ -15,9 +16,16 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from gossip_hvd.compression.modulo import WIDTHS
-from gossip_hvd.methods.choices import CHOICES, TOLERANCE, first_fast_enough
+from gossip_hvd.methods.choices import (
+    CHOICES,
+    DELAYED_STEPS,
+    FEW,
+    LONG_WAIT,
+    first_fast_enough,
+    multiple_on,
+)
 from gossip_hvd.methods.crossover import Crossover
-from gossip_hvd.methods.plan import BACKWARD, BLOCKING, DELAYED, of_method, plain_name
+from gossip_hvd.methods.plan import DELAYED, of_method, plain_name
 
 AUTO = "auto"
 
@@ -36,6 +44,9 @@ SPLITTING, TIMELY = 5e7, 0.15
 BRIEF = 0.015
 """Seconds of an exchange that fewer bits do not shorten: its messages cost more than its bytes."""
 
+DEAD_BAND = 1.25
+"""A choice stays if it would be the best one on a link that is so many times slower or faster."""
+
 LINK_SHARE, HIDDEN = 0.5, 0.9
 """The parts of a step that a sparse round may fill: with its bytes, which leaves the rest of the
 link to others, and with its bytes and its latency."""
@@ -53,8 +64,15 @@ class Choice(NamedTuple):
     timing: str
     wire_dtype: str | None
 
+    @property
+    def is_delayed(self) -> bool:
+        """Whether a round travels during the next step."""
+        return plain_name(self.timing) == DELAYED
+
     def __str__(self) -> str:
-        return f"timing={self.timing!r}, wire_dtype={self.wire_dtype!r}"
+        """The options as a user types them."""
+        wire = f", wire_dtype={self.wire_dtype!r}" if self.wire_dtype else ""
+        return f"timing={plain_name(self.timing)!r}{wire}"
 
 
 GOSSIP = [Choice(of_method(r.timing), r.wire_dtype) for r in CHOICES if r.method == Crossover()]
@@ -82,38 +100,37 @@ def pipelined(compute: float, transfer: float, latency: float) -> float:
 
 
 class Times(NamedTuple):
-    """What a rank has measured.
+    """What the ranks have measured.
 
     Attributes:
         compute: seconds between two rounds.
-        exchange: seconds that a round of mixing needs.
+        transfer: seconds that the link needs for the bytes of a round, with the first choice.
         part: of the rounds that mix, 0 to 1.
         values: how many it receives in such a round.
         bits: of each value in memory.
         latency: seconds of one way to the farthest peer, if that counts.
         hidden: seconds from the first gradient to the round; 0 if nothing can be sent then.
         split: for all-reduce, bits when it is delayed over bits when it is not; otherwise 0.
+        nodes: how many train together.
     """
 
     compute: float
-    exchange: float
+    transfer: float
     part: float
     values: float
     bits: float
     latency: float = 0.0
     hidden: float = 0.0
     split: float = 0.0
+    nodes: float = 2
 
     def step(self, choice: Choice, measured: Choice) -> float:
         """Seconds of a step with this choice, if the times were ``measured`` with that one."""
-        before, latency = (
-            self.latency * (1 + (c.wire_dtype in WIDTHS)) for c in (measured, choice)
-        )
-        seconds = max(0.0, self.exchange - before)
+        seconds, latency = self.transfer, self.latency * (1 + (choice.wire_dtype in WIDTHS))
         if choice.wire_dtype and choice.wire_dtype != measured.wire_dtype:
             narrow = seconds * WIDTHS[choice.wire_dtype].bits / self.bits
             seconds = max(narrow, self.values / NARROWING, BRIEF)
-        if plain_name(choice.timing) != DELAYED:
+        if not choice.is_delayed:
             return self.compute + self.part * exposed(seconds, latency, self.hidden)
         if self.split:
             compute = self.compute + self.values / SPLITTING
@@ -124,6 +141,10 @@ class Times(NamedTuple):
             )
         seconds = pipelined(self.compute, seconds, latency)
         return self.compute + self.part * max(0.0, seconds - self.compute)
+
+    def steps(self, choice: Choice) -> float:
+        """The multiple of the steps that this choice needs for the same loss."""
+        return multiple_on(DELAYED_STEPS, self.nodes) if choice.is_delayed else 1.0
 
 
 class LinkProbe(NamedTuple):
@@ -161,9 +182,14 @@ class LinkProbe(NamedTuple):
     @property
     def rounds_to_next(self) -> int:
         """Rounds until the next probe, which costs its own exchange and two votes."""
-        exchange = self.transfer + self.latency
-        seconds = max(PROBE_SECONDS, (min(exchange, self.compute) + 4 * self.latency) / PROBING)
-        return max(PROBE_ROUNDS, round(seconds / max(self.step, 1e-4)))
+        exchange = min(self.transfer + self.latency, self.compute)
+        return rounds_between_probes(self.step, exchange + 4 * self.latency)
+
+
+def rounds_between_probes(step: float, probe: float) -> int:
+    """How many steps of so many seconds pass between two probes that cost so many seconds."""
+    seconds = max(PROBE_SECONDS, probe / PROBING)
+    return max(PROBE_ROUNDS, round(seconds / max(step, 1e-4)))
 
 
 def possible(asked: Choice, timings: Sequence[str]) -> list[Choice]:
@@ -173,18 +199,27 @@ def possible(asked: Choice, timings: Sequence[str]) -> list[Choice]:
     return list(dict.fromkeys(one._replace(**given) for one in allowed))
 
 
-def choose(choices: Sequence[Choice], times: Times) -> tuple[Choice, str]:
-    """The choice and its reason; the times were measured with the first of ``choices``."""
-    steps = {choice: times.step(choice, choices[0]) for choice in choices}
-    chosen = choices[first_fast_enough([*steps.values()])]
-    gain = (
-        f"nothing else would save {TOLERANCE - 1:.0%} of it"
-        if chosen == choices[0]
-        else f"it should take {steps[chosen]:.3g} s instead of {steps[choices[0]]:.3g} s"
-    )
-    if plain_name(chosen.timing) == BLOCKING and times.hidden:
-        chosen = chosen._replace(timing=BACKWARD)
-    return chosen, (
-        f"a step computes for {times.compute:.3g} s and an exchange takes {times.exchange:.3g} s, "
-        f"so {gain}"
-    )
+def choose(choices: Sequence[Choice], times: Times) -> Choice:
+    """Return the first choice that reaches a loss about as soon as any.
+
+    A job cannot tell a gain of less than ``BRIEF`` in a step from noise, so it takes none.
+    """
+    costs = [times.steps(choice) * times.step(choice, choices[0]) for choice in choices]
+    within_noise = next(i for i, cost in enumerate(costs) if cost <= min(costs) + BRIEF)
+    return choices[min(within_noise, first_fast_enough(costs))]
+
+
+def follow(choices: Sequence[Choice], present: Choice, times: Times) -> Choice:
+    """Return the choice for these times, or the present one within its ``DEAD_BAND``."""
+    for factor in (DEAD_BAND, 1 / DEAD_BAND):
+        if choose(choices, times._replace(transfer=factor * times.transfer)) == present:
+            return present
+    return choose(choices, times)
+
+
+def needs_sparse(choice: Choice, times: Times) -> bool:
+    """Whether a step waits long even for the fewest bits, on nodes that suit the sparse recipe."""
+    if choice.wire_dtype != GOSSIP[-1].wire_dtype or times.nodes > FEW:
+        return False
+    seconds = times.part * times.transfer * WIDTHS[str(choice.wire_dtype)].bits / times.bits
+    return seconds > (1 + LONG_WAIT) * times.compute + BRIEF

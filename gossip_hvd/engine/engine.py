@@ -35,9 +35,10 @@ from gossip_hvd.engine.merge import Merge
 from gossip_hvd.engine.notices import Notices, Warn
 from gossip_hvd.engine.progress import Progress, Steps
 from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.round_timer import RoundTimer, RoundTimes
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.scheduler import ROUNDS, Action, Scheduler
-from gossip_hvd.engine.tuner import AutoTuner
+from gossip_hvd.engine.tuner import AutoTuner, gain_of_auto
 from gossip_hvd.engine.weight_changes import WeightChanges
 from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import BLOCKING, GRADIENTS, WEIGHTS, Round
@@ -58,7 +59,7 @@ class Engine:
         staleness: how many steps a delayed exchange may be late before a step waits for it. If the
             method is ``linear``, the next round is sent meanwhile; otherwise it stays pending.
         progress: polls exchanges while the program computes; by default the caller does.
-        tuner: chooses timing and wire after some rounds; None if they are given.
+        tuner: chooses timing and wire by the link; None if they are given.
         membership: says which nodes take part; by default they never change.
         warn: reports what ``Notices`` finds; by default it is logged.
 
@@ -85,6 +86,7 @@ class Engine:
         self.rounds = RoundRunner(ctx, method, seed, timing, staleness, progress, self.membership)
         self.loss: float | None = None
         self.samples_of: Callable[[int], float] | None = None
+        self._timer = tuner.timer if tuner else RoundTimer()
         self._notices = Notices(self.rounds, warn)
         self._changes, self._backward_blocks = WeightChanges(self.rounds, self._notices), False
         if tuner:
@@ -102,8 +104,7 @@ class Engine:
     def ready(self, fields: Iterable[int], source: Source) -> None:
         """Send the chunks of these fields if the timing allows; their gradients are final."""
         if not (self.rounds.early or self._backward_blocks):
-            if self.tuner:
-                self.tuner.backward_begins()
+            self._timer.backward_begins()
             idle = not (self.pending or self.defers or self.alone) and self.scheduler.synchronized
             if self.backward and idle and self.membership.may_start(self.number):
                 self.rounds.start_early(self._method_context(), source)
@@ -194,7 +195,7 @@ class Engine:
     def _run_round(self, action: Action) -> Steps:
         """Run a round; after nodes have changed, skip it or take a mean in its place."""
 
-        def run() -> Steps:  # The tuner may change timing and method first.
+        def run() -> Steps:  # The tuner may change the method's state first.
             yield from self.rounds.run(self._method_context())
             self._notices.note_round()
 
@@ -206,7 +207,12 @@ class Engine:
                 yield from self.membership.resynchronize()
             self._apply_action(action)
             return
-        yield from self.tuner.timed(self.rounds, self.number, run()) if self.tuner else run()
+        if self.tuner:
+            yield from self.tuner.timed(self.rounds, self.number, run())
+            return
+        self._timer.round_begins(self.rounds.early)
+        yield from run()
+        self._timer.round_ends()
 
     def _restartable(self, operation: Callable[[], Steps]) -> Steps:
         """Run an operation that asks the scheduler what is due; again, if the nodes change."""
@@ -418,6 +424,16 @@ class Engine:
     def plan(self, number: int) -> Round:
         """Return what this node would send and receive in a round, given the present state."""
         return self.rounds.plan(number)
+
+    @property
+    def least_wait(self) -> RoundTimes | None:
+        """The times of the recent round that has waited least; None if a tuner times the rounds."""
+        times = () if self.tuner else self._timer.times
+        return min(times, key=lambda one: one.waited, default=None)
+
+    def gain_of_auto(self, times: RoundTimes) -> str:
+        """Say what ``recipe="auto"`` would gain if the link causes this wait; empty if nothing."""
+        return gain_of_auto(self.rounds, times)
 
     @property
     def method(self) -> Method:

@@ -68,6 +68,7 @@ class RoundRunner:
         early: the flight that has started during backward, until it is due; else None.
         vectors: what the method averages in place of the gradients; None if it has no ``Reducer``.
         unpruned: whether this step has yet to clear the method's arrays where weights are zero.
+        last_plan: of the round that was sent last; None before the first.
         origin, slowed: see ``Context``.
         origin_in_flight: the origin that the last round has sent, until its notes have arrived.
     """
@@ -106,6 +107,7 @@ class RoundRunner:
         self.ctx, self.flying, self.early, self.sequence, self.unpruned = ctx, [], None, 0, False
         self.origin = self.origin_in_flight = 0.0
         self.slowed = False
+        self.last_plan: Round | None = None
         self._unreported: set[int] = set()  # the flights whose notes the method has yet to get
         self.state = method.start(len(ctx.cluster.nodes), len(ctx.layout.segments), self._seed)
         self.vectors = Vectors.of(ctx, method, self.timing, self.staleness)
@@ -205,7 +207,7 @@ class RoundRunner:
         """Plan the next round, unless backward has ``started`` it, and count it as sent."""
         number = self.number
         self.state = started.state if started else self.method.observe(self.state, number, context)
-        plan = started.plan if started else self.plan(number)
+        plan = self.last_plan = started.plan if started else self.plan(number)
         self.scheduler = self.scheduler.after(Action("post", number))
         return plan
 

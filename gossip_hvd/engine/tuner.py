@@ -1,6 +1,7 @@
-"""Auto-tuning: ranks time some rounds, and all make the same choice.
+"""Auto-tuning: ranks measure their link for as long as the job runs, and all make the same choice.
 
-``timing="auto"`` and ``wire_dtype="auto"`` choose once; ``compression_ratio="auto"`` goes on.
+``AutoTuner`` chooses timing and wire for ``recipe="auto"``, or for either option if it is
+``"auto"``. ``MethodTuner`` chooses the ratio for ``compression_ratio="auto"``.
 """
 
 from __future__ import annotations
@@ -8,34 +9,54 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping, Sequence
 from itertools import pairwise
 from statistics import median
 from typing import Any
 
 from gossip_hvd.compression.modulo import WIDTHS
-from gossip_hvd.engine.choice import AUTO, BRIEF, Choice, LinkProbe, Times, choose, possible
+from gossip_hvd.engine.choice import (
+    AUTO,
+    BRIEF,
+    LAYERS,
+    Choice,
+    LinkProbe,
+    Times,
+    choose,
+    follow,
+    needs_sparse,
+    possible,
+    rounds_between_probes,
+)
+from gossip_hvd.engine.dry_run import MAX_BYTES, DryRun, PeerBytes
 from gossip_hvd.engine.flight import Flight
 from gossip_hvd.engine.progress import Steps
+from gossip_hvd.engine.round_timer import RoundTimer, RoundTimes
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.update import Update
 from gossip_hvd.engine.vote import anywhere_in_node, largest_everywhere
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.failures.waits import Subject
+from gossip_hvd.methods.choices import TOLERANCE
 from gossip_hvd.methods.contract import Method, State
-from gossip_hvd.methods.plan import DELAYED, of_method, plain_name
+from gossip_hvd.methods.plan import BACKWARD, WEIGHTS, Round, Stage, of_method
+from gossip_hvd.quantities import figure, in_words
 
-TRIAL = 8
-"""Rounds before the choice; twice as many each time that none of them has mixed."""
+TRIAL, MOST_ROUNDS = 8, 100
+"""Rounds before the first review of a choice, and the most rounds between two reviews."""
 
 TIMED_STEPS = 3
 """Steps before a probe of the link, whose median counts; only these wait for the GPU."""
 
+DRY_RUN_SECONDS, DRY_RUN_LATENCIES = 0.15, 16
+"""A dry run is to take so many seconds, and so many times the latency, for TCP's slow start."""
+
 OVERLOADED, CONFIRMING = 1.1, 3
-"""A method sends less after so many probes in a row have found a higher ``LinkProbe.load``."""
+"""A method sends less after so many probes in a row have found a higher ``LinkProbe.load``. As many
+dry runs must agree before timing or wire change."""
 
 PROBES_WITH_ROOM, MOST_PROBES_WITH_ROOM = 2, 32
-"""It sends more after so many probes in a row have found room: at first, and at most."""
+"""A job sends more after so many probes in a row have found room: at first, and at most."""
 
 SLOWED = 1.2
 """Steps that take so many times as long as the last probe predicts call for the next one."""
@@ -46,18 +67,40 @@ LOAD_AFTER_OVERLOAD = 0.55
 FEW_BYTES = 4096
 """A round with fewer bytes is a few packets, and even fewer would not shorten it."""
 
+ONLY_SPARSE = (
+    "even in 4 bits the link takes far longer than a step computes. Only recipe='sparse' sends few "
+    "enough bytes for it, and needs more steps for the same loss. 'auto' never takes it, since it "
+    "is another method."
+)
+
+WORTH_SAYING = 1.1
+"""From this speedup on, a job without ``"auto"`` is told of it."""
+
 
 class AutoTuner:
-    """The part of an engine that times its first rounds, which block and are not quantized.
+    """Lets an engine's timing and wire follow the link; it begins with those of a default job.
+
+    After some rounds, and then ever less often, the ranks *review* the choice:
+
+    1. They vote on the times of their last steps. If they have the first choice, and some rank
+       hardly waits, no choice can be faster.
+    2. Otherwise a ``DryRun`` measures the link alone. What steps wait beyond it, they wait for late
+       peers or for the processor, and that is no reason to send less.
+    3. ``follow`` makes the choice. A change needs ``CONFIRMING`` dry runs that all call for one.
+
+    The job sends less at once. It goes back to an earlier choice only after some reviews in a row,
+    and every return that it has to undo doubles their number, so it does not flap. All that a
+    decision depends on has been voted on, and a review without a change alters no value.
 
     Args:
         method: the engine's.
         asked: what the program has given, or ``"auto"``.
-        say: is told the choice and its reason.
+        say: is told each choice and its reason.
         clock: seconds.
 
     Attributes:
-        chosen: None until the ranks have chosen.
+        chosen: None until the first review.
+        timer: has the times of the last rounds.
     """
 
     def __init__(
@@ -69,99 +112,190 @@ class AutoTuner:
     ) -> None:
         if method.needs.replicated and asked.wire_dtype == AUTO:  # It has bits of its own.
             asked = asked._replace(wire_dtype=None)
-        self._method, self._choices = method, possible(asked, method.delayed().timings)
-        # A saved job may have chosen a width that is no candidate any more.
-        self._widths = {*WIDTHS} if asked.wire_dtype == AUTO else set()
-        self._say, self._clock = say, clock
+        self._method, self._quantizes = method, asked.wire_dtype == AUTO
+        self._undelayed = BACKWARD if asked.timing in (AUTO, BACKWARD) else "atc"
+        asked = asked._replace(timing=of_method(asked.timing))
+        self._choices = possible(asked, method.delayed().timings)
+        self._say, self._clock, self.timer = say, clock, RoundTimer(clock)
+        self._bucket, self._has_named_sparse = 0, False
         self.chosen: Choice | None = None
 
     def use(self, rounds: RoundRunner, chosen: Choice | None) -> None:
-        """Go on with this choice, or measure anew; all ranks must call, with nothing in flight."""
-        self.chosen = chosen
-        timing, wire_dtype = chosen or self._choices[0]
-        changes = plain_name(timing) == DELAYED != plain_name(self._choices[0].timing)
-        rounds.retime(self._method.delayed() if changes else self._method, timing, wire_dtype)
-        self._began: float | None = None
-        self._hidden: list[float] = []
-        self._trial, self._ended = TRIAL, self._clock()
-        self._computed: list[float] = []
-        self._exchanges: list[tuple[float, int]] = []
+        """Go on with this choice, or with the first; all ranks must call with nothing in flight."""
+        self._switch(rounds, chosen)
+        self._rounds_to_review = self._interval = TRIAL
+        self._reviews_with_room, self._reviews_needed = 0, PROBES_WITH_ROOM
+        self._has_returned, self._last_mix = False, -2
+        self._forget_times()
 
     def saved_in(self, plain: Mapping[str, Any]) -> Choice | None:
         """The choice in a saved state; None if it has none that this job may use."""
         saved = plain.get("chosen") or plain.get("in_flight")
-        found = None
-        if isinstance(saved, Mapping):
-            found = Choice(saved.get("timing", ""), saved.get("wire_dtype"))
-        elif saved is not None:
+        if saved is None:
+            return None
+        if not isinstance(saved, Mapping):
             raise CheckpointError("the saved choice of timing and wire_dtype is damaged.")
+        found = Choice(of_method(str(saved.get("timing"))), saved.get("wire_dtype"))
+        # A saved job may have chosen a width that is no candidate any more.
+        wires = [*(WIDTHS if self._quantizes else ()), *(one.wire_dtype for one in self._choices)]
+        allowed = found.timing in {one.timing for one in self._choices}
         undecided = found == self._choices[0] and not plain.get("chosen")
-        allowed = found and (
-            of_method(found.timing) in {one.timing for one in self._choices}
-            and found.wire_dtype in [*self._widths, *(one.wire_dtype for one in self._choices)]
-        )
-        return found if allowed and not undecided else None
-
-    def backward_begins(self) -> None:
-        """The first gradient is ready, and the adapter could send it."""
-        self._began = self._clock()
+        return found if allowed and found.wire_dtype in wires and not undecided else None
 
     def timed(self, rounds: RoundRunner, number: int, round_: Steps) -> Steps:
-        """Run a round that has not begun yet; choose before it, if the trial is over."""
-        if self.chosen is None and len(self._computed) == self._trial:
-            yield from self._choose(rounds, number)
-        if self.chosen is not None:
+        """Run a round that is due, and review the choice after it if that is due too."""
+        if rounds.method != self._method:  # A return would lose the late part of the gradients.
             yield from round_
             return
-        nbytes = _mixed_bytes(rounds, number)
-        if nbytes and (device := rounds.ctx.values.device) is not None:
-            device.synchronize()  # The host is ahead, and would take the GPU's work for the link's.
-        begin, began, self._began = self._clock(), self._began, None
-        self._hidden.append(0.0 if began is None else begin - began)
+        self._rounds_to_review -= 1
+        if self._rounds_to_review < TIMED_STEPS and (device := rounds.ctx.values.device):
+            device.synchronize()  # The host is ahead, and would take the GPU's work for a wait.
+        self.timer.round_begins(rounds.early)
         yield from round_
-        self._computed.append(begin - self._ended)
-        self._ended = self._clock()
-        if nbytes:
-            self._exchanges.append((self._ended - begin, nbytes))
+        self.timer.round_ends()
+        self._count_round(rounds, number)
+        if not self._rounds_to_review:
+            yield from _polling(rounds, self._review(rounds))
+            self.timer.resume()
 
-    def _measured(self, rounds: RoundRunner) -> Times:
-        compute, fields = median(self._computed), rounds.ctx.layout.fields
-        if not self._exchanges:
-            return Times(compute, 0.0, 0.0, 0.0, 0.0)
-        waited, nbytes = map(median, zip(*self._exchanges, strict=True))
-        # After a warm-up more rounds mix than so far.
-        count = len(self._computed)
-        coming = sum(_mixed_bytes(rounds, rounds.number + i) > 0 for i in range(count))
-        part = max(len(self._exchanges), coming) / count
-        # A wait for a straggler is not the link's fault, and a delay hides a part of it.
-        link, blocks = rounds.ctx.asking.link, not rounds.scheduler.delayed
-        exchange = waited if blocks else waited + compute
-        latency = link.round_trip / 2 if link.credit else 0.0
-        if not (latency and blocks):  # Data that come unrequested seem too fast.
-            # A rank's best rate may be that of the whole uplink, which all of its site share.
-            sharing = rounds.ctx.uplink_ranks
-            exchange = min(exchange, latency + sharing * nbytes / max(link.rate, 1.0))
-        itemsize = sum(field.nbytes for field in fields) / sum(field.size for field in fields)
-        times = Times(compute, exchange, part, nbytes / itemsize, 8 * itemsize, latency)
-        times = times._replace(hidden=median(self._hidden) if blocks else 0.0)
-        if not self._method.needs.replicated:
-            return times
-        # Both stages have a latency; only a part of the delayed mean is hidden.
-        bits = [_bits_of(one, rounds) for one in (self._method, self._method.delayed())]
-        values = sum(field.size for field in fields)
-        return times._replace(values=values, latency=2 * latency, split=bits[1] / bits[0])
+    @property
+    def _present(self) -> Choice:
+        return self.chosen or self._choices[0]
 
-    def _choose(self, rounds: RoundRunner, number: int) -> Steps:
-        yield from rounds.apply_all()
-        mine, purpose = self._measured(rounds), "choose timing and wire"
-        times = Times(*(yield from largest_everywhere(rounds.ctx, rounds.sequence, mine, purpose)))
-        if not times.part:
-            self._trial *= 2
+    def _switch(self, rounds: RoundRunner, chosen: Choice | None) -> None:
+        """Run the next rounds as a job would that was given these options."""
+        self.chosen, self._bucket = chosen, rounds.ctx.bucket or self._bucket
+        choice = self._present
+        delays = choice.is_delayed and not self._choices[0].is_delayed
+        method = self._method.delayed() if delays else self._method
+        timing = choice.timing if choice.is_delayed else self._undelayed
+        rounds.retime(method, timing, choice.wire_dtype)
+        rounds.ctx = rounds.ctx.recut(bucket=0 if delays else self._bucket)
+
+    # What a rank measures by itself ------------------------------------------------------------
+
+    def _forget_times(self) -> None:
+        self._rounds = self._mixes = 0
+        self._waits: deque[float] = deque(maxlen=TIMED_STEPS)
+
+    def _count_round(self, rounds: RoundRunner, number: int) -> None:
+        """Keep the wait of a round that mixes; under delayed timing the next round has it."""
+        mixes = bool(_tunable_stages(rounds, rounds.last_plan))
+        if self._last_mix == number - 1 if self._present.is_delayed else mixes:
+            self._waits.append(self.timer.times[-1].waited)
+        self._rounds, self._mixes = self._rounds + 1, self._mixes + mixes
+        self._last_mix = number if mixes else self._last_mix
+
+    def _vote_on_steps(
+        self, rounds: RoundRunner
+    ) -> Generator[Subject, None, tuple[RoundTimes, float, int]]:
+        """Return the times of a step, the part of the rounds that mix, and the last of these.
+
+        The wait is that of the rank that waits least, and infinite if no round has mixed.
+        """
+        compute, _, hidden = map(median, zip(*[*self.timer.times][-TIMED_STEPS:], strict=True))
+        waited = median(self._waits) if self._waits and rounds.ctx.layout.nbytes else math.inf
+        mine = compute, -waited, hidden, self._mixes / self._rounds, self._last_mix
+        compute, least, hidden, part, number = yield from _vote(rounds, mine)
+        return RoundTimes(compute, -least, hidden), part, int(number)
+
+    # A review ----------------------------------------------------------------------------------
+
+    def _review(self, rounds: RoundRunner) -> Steps:
+        """Measure, change the choice if the link calls for it, and say when to review again."""
+        step, part, number = yield from self._vote_on_steps(rounds)
+        if step.waited == math.inf:
+            self._plan_next_review(step.compute, 0.0)
             return
-        chosen, reason = choose(self._choices, times)
-        self.use(rounds, chosen)
-        other = f" and {rounds.method}" if rounds.method != self._method else ""
-        self._say(f"{AUTO} has chosen {chosen}{other} from round {number} on: {reason}.")
+        self._forget_times()
+        waits = part * step.waited > max((TOLERANCE - 1) * step.compute, BRIEF)
+        if not waits and self._present == self._choices[0]:
+            self._keep(rounds, "steps hardly wait for the link")
+            self._plan_next_review(step.compute, 0.0)
+            return
+        wanted, times = yield from self._measure_link(rounds, step, part, number)
+        if self._is_time_for(wanted):
+            yield from rounds.apply_all()
+            self._change(rounds, wanted, times)
+        else:
+            self._keep(rounds, f"{_measured(times)}, so nothing else would be clearly faster")
+        if needs_sparse(self._present, times) and not self._has_named_sparse:
+            self._has_named_sparse = True
+            self._say(ONLY_SPARSE)
+        probe = min(times.transfer, _dry_run_seconds(times)) + 8 * times.latency
+        self._plan_next_review(step.compute + part * step.waited, probe)
+
+    def _measure_link(
+        self, rounds: RoundRunner, step: RoundTimes, part: float, number: int
+    ) -> Generator[Subject, None, tuple[Choice, Times]]:
+        """Return the choice that dry runs of a round call for, and the times that say so."""
+        # Of a sharded model, rows that must be sent again wait until their round is applied.
+        yield from rounds.apply_all() if rounds.ctx.sharded else _wait_for_messages(rounds)
+        stages = _tunable_stages(rounds, rounds.plan(number))
+        peers = PeerBytes.of(rounds.ctx, stages, in_memory=self._quantizes)
+        sent = PeerBytes.of(rounds.ctx, stages, in_memory=False).nbytes
+        mine = _times_of(rounds, step, part, peers.nbytes, sent)
+        nbytes, *largest = yield from _vote(rounds, [peers.nbytes, *mine])
+        times = most = Times(*largest)
+        found: list[float] = []
+        for _ in range(CONFIRMING):
+            fraction = min(
+                1.0, MAX_BYTES / max(nbytes, 1), _dry_run_seconds(times) / max(times.transfer, 1e-9)
+            )
+            seconds = 0.0
+            if nbytes >= FEW_BYTES:
+                dry_run = DryRun(rounds.ctx, rounds.sequence, peers, fraction)
+                seconds = yield from dry_run.seconds(self._clock)
+            found.append(min(seconds, most.transfer))
+            times = most._replace(transfer=found[-1])
+            if follow(self._choices, self._present, times) == self._present:
+                return self._present, times
+        times = most._replace(transfer=median(found))
+        return follow(self._choices, self._present, times), times
+
+    def _is_time_for(self, wanted: Choice) -> bool:
+        """Count a review that wants this choice; return whether to change to it now."""
+        if wanted == self._present:
+            self._reviews_with_room = 0
+            return False
+        returns = self._present not in self._choices[: self._choices.index(wanted)]
+        if returns:
+            self._reviews_with_room += 1
+            if self._reviews_with_room < self._reviews_needed:
+                return False
+        elif self._has_returned:
+            self._reviews_needed = min(2 * self._reviews_needed, MOST_PROBES_WITH_ROOM)
+        self._reviews_with_room, self._has_returned = 0, returns
+        return True
+
+    def _plan_next_review(self, step: float, probe: float) -> None:
+        """Let the intervals double from the start, whose steps may be slow, up to a limit."""
+        limit = min(rounds_between_probes(step, probe), MOST_ROUNDS)
+        self._rounds_to_review = min(self._interval, limit)
+        self._interval = min(2 * self._interval, MOST_ROUNDS)
+
+    def _keep(self, rounds: RoundRunner, reason: str) -> None:
+        if self.chosen is None:
+            self.chosen = self._present
+            self._say(f"{AUTO} keeps {self._options(rounds)} for now: {reason}.")
+
+    def _change(self, rounds: RoundRunner, choice: Choice, times: Times) -> None:
+        new, old = (in_words(times.step(one, self._choices[0])) for one in (choice, self._present))
+        self._switch(rounds, choice)
+        self._say(
+            f"{AUTO} has chosen {self._options(rounds)} from round {rounds.number} on: "
+            f"{_measured(times)}, so a step should take {new} instead of {old}. For a repeatable "
+            f"run, pass these options in place of {AUTO!r}."
+        )
+
+    def _options(self, rounds: RoundRunner) -> str:
+        """Return what to type for the present choice."""
+        choice, method = self._present, rounds.method
+        if rounds.backward and self.timer.sees_backward:
+            choice = choice._replace(timing=BACKWARD)
+        if method == self._method:
+            return f"{choice}"
+        return f"method={method.name!r}, bits={method.options()['bits']}, {choice}"
 
 
 class MethodTuner(AutoTuner):
@@ -297,6 +431,85 @@ class MethodTuner(AutoTuner):
         return method.tuned(state, load, work) if has_room else state
 
 
+def gain_of_auto(rounds: RoundRunner, step: RoundTimes) -> str:
+    """Say what ``recipe="auto"`` would gain if the link causes this wait; empty if nothing."""
+    ctx, method = rounds.ctx, rounds.method
+    stages = _tunable_stages(rounds, rounds.last_plan)
+    whole, sent = (PeerBytes.of(ctx, stages, in_memory=one).nbytes for one in (True, False))
+    if WEIGHTS not in method.needs.gossiped or whole < FEW_BYTES:
+        return ""
+    times = _times_of(rounds, step, 1.0, whole, sent)
+    choices = possible(Choice(AUTO, AUTO), method.timings)
+    best, present = choose(choices, times), Choice(rounds.timing, ctx.wire_dtype)
+    now, then = step.compute + step.waited, times.step(best, choices[0])
+    steps = times.steps(best) / times.steps(present)
+    if best == present or now < WORTH_SAYING * steps * then:
+        return ""
+    options = best._replace(timing=BACKWARD) if step.hidden and not best.is_delayed else best
+    return (
+        f"With recipe='auto' a step should take {in_words(then)} instead of {in_words(now)}, and "
+        f"the job should reach the same loss {figure(now / (steps * then), 2)} times as fast. On "
+        f"this link it would choose {options}."
+    )
+
+
+def _times_of(rounds: RoundRunner, step: RoundTimes, part: float, nbytes: int, sent: int) -> Times:
+    """Return this rank's times, with the longest transfer that fits its wait.
+
+    Args:
+        rounds: the engine's.
+        step: its times with the present timing and wire.
+        part: of the rounds that mix.
+        nbytes: of a round, with the wire of the first choice.
+        sent: bytes of a round, with the present wire.
+    """
+    ctx, method = rounds.ctx, rounds.method
+    values = sum(field.size for field in ctx.layout.fields)
+    itemsize = sum(field.nbytes for field in ctx.layout.fields) / values if values else 1.0
+    latency = ctx.asking.link.round_trip / 2 if ctx.asking.link.credit else 0.0
+    if rounds.scheduler.delayed:
+        transfer = step.waited + step.compute
+    else:  # The inverse of ``exposed``.
+        transfer = min(step.waited + step.hidden, LAYERS * step.waited)
+    transfer *= nbytes / max(sent, 1)
+    times = Times(step.compute, transfer, part, nbytes / itemsize, 8 * itemsize, latency)
+    times = times._replace(hidden=step.hidden, nodes=len(ctx.nodes))
+    if not method.needs.replicated:
+        return times
+    # Both stages have a latency; only a part of the delayed mean is hidden.
+    bits = [_bits_of(one, rounds) for one in (method, method.delayed())]
+    return times._replace(values=values, latency=2 * latency, split=bits[1] / bits[0])
+
+
+def _tunable_stages(rounds: RoundRunner, plan: Round | None) -> list[Stage]:
+    """Return the stages that depend on timing and wire; exact means of weights always block."""
+    stages = plan.stages if plan else ()
+    return [stage for stage in stages if stage.rule == "mix" or rounds.method.needs.replicated]
+
+
+def _measured(times: Times) -> str:
+    latency = f", after a latency of {in_words(times.latency)}" if times.latency else ""
+    return (
+        f"a step computes for {in_words(times.compute)}, and the link needs "
+        f"{in_words(times.transfer)} for the bytes of a round{latency}"
+    )
+
+
+def _dry_run_seconds(times: Times) -> float:
+    return max(DRY_RUN_SECONDS, DRY_RUN_LATENCIES * times.latency)
+
+
+def _vote(rounds: RoundRunner, mine: Sequence[float]) -> Generator[Subject, None, list[float]]:
+    return largest_everywhere(rounds.ctx, rounds.sequence, mine, "choose timing and wire")
+
+
+def _polling(rounds: RoundRunner, steps: Steps) -> Steps:
+    """Move delayed rounds during these steps, since a peer may need them before it gets here."""
+    for subject in steps:
+        rounds.poll()
+        yield subject
+
+
 def _wait_for_messages(rounds: RoundRunner) -> Steps:
     for flight in rounds.flying:
         yield from Update(flight, rounds.progress).wait_for_messages()
@@ -308,13 +521,3 @@ def _nothing() -> Generator[Subject, None, None]:
 
 def _bits_of(method: Method, rounds: RoundRunner) -> int:
     return method.plan(rounds.state, 0, rounds.ctx.node).stages[0].bits or 32
-
-
-def _mixed_bytes(rounds: RoundRunner, number: int) -> int:
-    """What this rank will receive in a round; exact means of weights always block."""
-    if rounds.method.needs.replicated:
-        pairs = ((stage, t) for stage in rounds.plan(number).stages for t in stage.receives)
-        return sum(c.nbytes for s, t in pairs for c in rounds.ctx.carried(s, t.unit, t.slot))
-    stages = [stage for stage in rounds.plan(number).stages if stage.rule == "mix"]
-    chunks = (c for s in stages for t in s.receives for c in rounds.ctx.chunks(s.grid, t.unit))
-    return sum(chunk.nbytes for chunk in chunks)

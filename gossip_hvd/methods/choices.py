@@ -2,7 +2,8 @@
 
 ``plan``, ``bench`` and ``report`` advise from it, ``"auto"`` chooses among its rows of gossip, and
 ``python tools/tables.py`` prints five rows into the manual. Of two rows that reach the same loss
-about equally soon, the earlier is preferred.
+about equally soon, the earlier is preferred. So fewer bits, which have cost no measurable accuracy,
+come before a delay, which has.
 """
 
 from __future__ import annotations
@@ -24,6 +25,9 @@ ANY, FEW_NODES = range(1, 1 << 31), range(1, FEW + 1)
 
 TOLERANCE = 1.05
 """A step may take so many times as long as the shortest, for the sake of a row that comes first."""
+
+LONG_WAIT = 0.5
+"""A step waits long if it waits for more than this part of its computation."""
 
 SPARSE_STEPS = {2: 1.0, 4: 1.05, 8: 1.09, 16: 1.22}
 """By number of nodes, the multiple of all-reduce's steps that gives the sparse recipe its loss.
@@ -134,13 +138,13 @@ CHOICES = (
         speed="a quarter of the default's bytes",
     ),
     Choice(
-        "delayed",
-        "High latency on a fast link",
-        {"timing": "delayed"},
-        "the default's, and −0.22 ±0.20 points with 16 nodes; text +0.05 with 4",
+        "int4",
+        "Backward hides an eighth of one copy",
+        {"wire_dtype": "int4"},
+        "the default's, and +0.05 ±0.08 points with 16 nodes or +0.001 on text with 4 (measured "
+        "with delayed timing)",
         FEW_NODES,
-        steps=DELAYED_STEPS,
-        speed="the next step hides the latency",
+        speed="an eighth of the default's bytes",
     ),
     Choice(
         "accurate-4",
@@ -148,6 +152,15 @@ CHOICES = (
         {"recipe": "accurate", "bits": 4},
         "+0.03 ±0.10 points with 64 nodes",
         speed="a seventh of the bytes",
+    ),
+    Choice(
+        "delayed",
+        "High latency on a fast link",
+        {"timing": "delayed"},
+        "the default's, and −0.22 ±0.20 points with 16 nodes; text +0.05 with 4",
+        FEW_NODES,
+        steps=DELAYED_STEPS,
+        speed="the next step hides the latency",
     ),
     Choice(
         "delayed-int8",

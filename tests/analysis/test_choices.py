@@ -32,7 +32,7 @@ from gossip_hvd.methods.choices import (
     Choice,
     suitable,
 )
-from gossip_hvd.methods.plan import TIMINGS
+from gossip_hvd.methods.plan import TIMINGS, of_method
 from gossip_hvd.methods.recipes import RECIPE_NAMES
 from gossip_hvd.settings import setting
 from gossip_hvd.simulate import Simulation
@@ -77,7 +77,7 @@ def test_auto_and_plan_choose_the_same_row_of_gossip(transfer: float, backward: 
     planned = among([one for one in rows if one[0].method.name == "crossover"], 2).choice
     hidden = after_first_gradient(1.0) * backward
     measured = Times(1.0, transfer, 1.0, 25e6 / 4, 32, hidden=hidden)
-    assert choose(GOSSIP, measured)[0] == (planned.timing, planned.wire_dtype)
+    assert choose(GOSSIP, measured) == (of_method(planned.timing), planned.wire_dtype)
 
 
 @pytest.mark.parametrize(

@@ -67,11 +67,12 @@ def test_a_late_receiver_stores_no_more_than_the_credit():
 
 
 def test_auto_does_not_quantize_against_latency():
-    short = {"compute": 0.1, "exchange": 0.09, "part": 1.0, "values": 1e5, "bits": 32}
-    assert choose(GOSSIP, Times(**short | {"exchange": 0.05}))[0] == Choice("awc", None)
+    short = Times(compute=0.1, transfer=0.09, part=1.0, values=1e5, bits=32)
+    far = short._replace(transfer=0.01, latency=0.08)
+    assert choose(GOSSIP, far) == Choice("awc", None)
     blocking = possible(Choice("atc", "auto"), ("atc",))
-    assert choose(blocking, Times(**short))[0] == Choice("atc", "int4")
-    assert choose(blocking, Times(**short, latency=0.08))[0] == Choice("atc", None)
+    assert choose(blocking, short) == Choice("atc", "int8")
+    assert choose(blocking, far) == Choice("atc", None)
 
 
 ONE_OF_EACH = {(type(ROWS[name].method), timing): (name, timing) for name, timing in CASES}

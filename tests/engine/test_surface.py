@@ -35,6 +35,7 @@ SURFACE = {
     # How far it is.
     *("state", "plan", "number", "pending", "reductions", "overdue", "in_step", "in_flight"),
     *("alone", "defers", "weights_pending", "warming_up", "edits", "edited", "unsent_bytes"),
+    *("least_wait", "gain_of_auto"),
 }
 
 EXCEPTIONS = {"observe/": {"ctx", "scheduler"}}

@@ -5,13 +5,13 @@ from __future__ import annotations
 import logging
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
 from types import TracebackType
 from typing import Any
 
 from gossip_hvd.adapter.checks import replicas
 from gossip_hvd.adapter.checks.data_skew import DataSkew
 from gossip_hvd.adapter.checks.hyperparameters import Hyperparameters, Reading
+from gossip_hvd.adapter.checks.link_wait import LinkWait
 from gossip_hvd.adapter.checks.overlap import Overlap
 from gossip_hvd.adapter.checks.rare_rows import RareRows
 from gossip_hvd.adapter.checks.replicas import START, Replicas, Sketch
@@ -20,6 +20,7 @@ from gossip_hvd.adapter.checks.shared_updates import Probe, SharedUpdates
 from gossip_hvd.adapter.checks.slow_machines import SlowMachines
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.advice import either
+from gossip_hvd.engine.round_timer import RoundTimes
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.context import Session
 from gossip_hvd.settings import setting
@@ -72,17 +73,24 @@ class Checks:
         self.overlap = Overlap(self.warn)
         self._speeds: SlowMachines | None = None
         if method.needs.exchanges and not current.stays_alone:
-            send = partial(self._reports.send, [0], number, "speed")
             warn = self._reports.warn if self._on else lambda topic, text: None
-            self._speeds = SlowMachines(
-                current, lambda content: send(**content), warn, self._bytes_sent, method
-            )
+            self._speeds = SlowMachines(current, self._send_speed, warn, self._bytes_sent, method)
+        self._link_wait = LinkWait(self._gain_of_auto, current.notices.tells)
         model.warn = self.warn
         self._reports.listen(number, self)
 
     def _bytes_sent(self) -> int:
         model = self._model()
         return model.engine.record.bytes_sent if model else 0
+
+    def _send_speed(self, content: dict[str, Any]) -> None:
+        model = self._model()
+        least_wait = model.engine.least_wait if model else None
+        self._reports.send([0], self._number, "speed", least_wait=least_wait, **content)
+
+    def _gain_of_auto(self, times: RoundTimes) -> str:
+        model = self._model()
+        return model.engine.gain_of_auto(times) if model and self._on else ""
 
     def __enter__(self) -> None:
         """Begin to read."""
@@ -201,6 +209,7 @@ class Checks:
                 self._send(range(1, self._reports.size), "differs")
         elif message["kind"] == "speed" and self._speeds is not None:
             self._speeds.hear(message)
+            self._link_wait.hear(message, self._session.sample_weight.nodes)
         elif message["era"] != self._era:
             return
         elif message["kind"] == "probe":

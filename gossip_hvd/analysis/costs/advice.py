@@ -17,7 +17,14 @@ from gossip_hvd.analysis.costs.prediction import Prediction, Study
 from gossip_hvd.analysis.costs.speeds import Speeds
 from gossip_hvd.analysis.costs.wires import BITS
 from gossip_hvd.methods import method_of
-from gossip_hvd.methods.choices import LAST_RESORT, TOLERANCE, Choice, first_fast_enough, suitable
+from gossip_hvd.methods.choices import (
+    LAST_RESORT,
+    LONG_WAIT,
+    TOLERANCE,
+    Choice,
+    first_fast_enough,
+    suitable,
+)
 from gossip_hvd.methods.plan import of_method, plain_name
 from gossip_hvd.quantities import figure, in_words
 
@@ -138,7 +145,7 @@ def _takes(choice: Prediction) -> str:
 
 
 def _waits_long(choice: Prediction) -> bool:
-    return choice.waiting > 0.5 * (choice.seconds - choice.waiting)
+    return choice.waiting > LONG_WAIT * (choice.seconds - choice.waiting)
 
 
 def _is_exact(p: Prediction) -> bool:

@@ -259,9 +259,10 @@ def test_auto_counts_queued_work_as_computation() -> None:
     tuner = AutoTuner(Crossover(), Choice("auto", "auto"), print, lambda: sum(seconds))
     engine = Engine(ctx, Crossover(), tuner=tuner)
     nodes.sim.engines[0] = engine
+    tuner._rounds_to_review = 2
     ctx.values.device.streams.here(lambda: seconds.append(1.0))
     nodes.train(1)
-    assert tuner._measured(engine.rounds)[:2] == (1.0, 0.0)
+    assert tuner.timer.times[-1][:2] == (1.0, 0.0)
 
 
 class Allocations(TorchDispatchMode):

@@ -81,7 +81,8 @@ def test_auto_changes_timing_and_wire_and_a_saved_state_keeps_them(rank: Rank) -
 
     (first, old), (second, new) = made(), made()
     with pytest.MonkeyPatch.context() as patch:  # as if the link were very slow
-        patch.setattr(tuner, "choose", lambda choices, times: (choices[-1], f"{times}"))
+        patch.setattr(tuner, "follow", lambda choices, present, times: choices[-1])
+        patch.setattr(tuner, "BRIEF", -1.0), patch.setattr(tuner, "TOLERANCE", 0.0)
         train(first, old, tuner.TRIAL + 2)
     saved = old.gossip.state_dict()
     assert saved["chosen"] == {"timing": "awc", "wire_dtype": "int4"}

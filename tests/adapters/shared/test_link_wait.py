@@ -1,0 +1,56 @@
+"""A job without ``"auto"`` is told once what it would gain, but only if its link is the cause."""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+
+import pytest
+from tuned_job import TunedJob
+
+from gossip_hvd.adapter.checks.link_wait import LinkWait
+from gossip_hvd.engine.choice import Choice
+
+DEFAULT = Choice("backward", None)
+
+
+def told(job, windows=3, arithmetic=0.0):
+    """Return what rank 0 says after the ranks have reported these steps so many times."""
+    said, nodes = [], job.train(8).engines[0].cluster.nodes
+    check = LinkWait(job.engines[0].gain_of_auto, said.append)
+    measured = {"step_seconds": job.step_seconds(6), "compute_seconds": job.compute}
+    for engine in job.engines * windows:
+        message = {"rank": engine.rank, "least_wait": engine.least_wait, "measured": measured}
+        check.hear(json.loads(json.dumps(message | {"arithmetic": arithmetic})), nodes)
+    return said
+
+
+def test_the_gain_that_it_names_is_that_of_auto():
+    (line,) = told(TunedJob(0.9, asked=DEFAULT))
+    assert line.endswith("it would choose timing='backward', wire_dtype='int4'.")
+    predicted = float(re.search(r"should take (\d+) ms", line)[1]) / 1000
+    assert predicted == pytest.approx(TunedJob(0.9).train(14).step_seconds(), rel=0.2)
+
+
+@pytest.mark.parametrize("late", ["always the same", "any"])
+def test_late_peers_are_no_slow_link(late):
+    job, draw = TunedJob(0.001, asked=DEFAULT), random.Random(0)
+    job.pause = lambda rank, step: 0.4 * (draw.random() < 0.3 if late == "any" else rank == 2)
+    assert not told(job)
+    assert job.step_seconds(6) > 2 * job.compute
+
+
+@pytest.mark.parametrize(
+    ("transfer", "asked", "how"),
+    [
+        (0.9, DEFAULT, {"windows": 1}),
+        (0.9, DEFAULT, {"arithmetic": 0.5}),
+        (0.11, DEFAULT, {}),
+        (2.5, Choice("awc", "int4"), {}),
+        (0.9, Choice("auto", "auto"), {}),
+    ],
+    ids=["one window", "a slow processor", "a short wait", "nothing is better", "with auto"],
+)
+def test_otherwise_it_is_silent(transfer, asked, how):
+    assert not told(TunedJob(transfer, cluster=2, asked=asked), **how)

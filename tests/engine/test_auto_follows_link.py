@@ -1,0 +1,153 @@
+"""``recipe="auto"`` in virtual time: what it chooses, when it changes, and what it says."""
+
+from __future__ import annotations
+
+import random
+
+import numpy as np
+import pytest
+from tuned_job import BOTH, TunedJob
+
+from gossip_hvd.engine import dry_run
+from gossip_hvd.engine.choice import Choice
+from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.tuner import ONLY_SPARSE, TRIAL
+from gossip_hvd.methods import LocalSGD, Schedule
+from gossip_hvd.topology.nodes import Cluster
+
+DEFAULT = "backward", None
+UNEVEN = Cluster(((0, 1), (2,), (3, 4, 5)))
+
+
+def test_on_a_fast_link_it_has_the_values_of_the_default_and_makes_no_dry_run(monkeypatch):
+    monkeypatch.setattr(dry_run.DryRun, "seconds", None)
+    auto, plain = (
+        TunedJob(0.001, compute=1.0, cluster=2, asked=one) for one in (BOTH, Choice(*DEFAULT))
+    )
+    assert np.array_equal(*(job.train(2 * TRIAL).simulation.nodes() for job in (auto, plain)))
+    assert auto.engines[0].record.bytes_sent == plain.engines[0].record.bytes_sent
+    assert auto.said == ["auto keeps timing='backward' for now: steps hardly wait for the link."]
+
+
+@pytest.mark.parametrize(
+    ("transfer", "more", "typed"),
+    [
+        (0.3, {}, "timing='backward', wire_dtype='int8'"),
+        (0.9, {}, "timing='backward', wire_dtype='int4'"),  # A delay would be as fast.
+        (0.9, {"overlaps": False, "asked": Choice("atc", "auto")}, "timing='blocking', wire_"),
+        (1.6, {"overlaps": False}, "timing='delayed', wire_dtype='int4'"),
+        (0.01, {"round_trip": 0.24}, "timing='delayed' from"),
+        (0.3, {"method": "rounded_allreduce", "round_trip": 0.2, "compute": 0.1}, "timing='b"),
+    ],
+)
+def test_it_takes_fewer_bits_before_a_delay_and_names_the_options(transfer, more, typed):
+    job = TunedJob(transfer, **more).train(TRIAL - 1)
+    before = job.step_seconds()
+    job.train(7)
+    assert typed in job.said[0]
+    assert len(job.said) == 1
+    assert job.step_seconds() < (0.9 if job.changes else 1.1) * before
+
+
+def test_nodes_of_different_sizes_change_together_and_keep_the_mean():
+    job = TunedJob(1.6, cluster=UNEVEN, overlaps=False)
+    mean = job.simulation.nodes().mean(axis=0)
+    assert job.train(TRIAL + 2).choice == ("delayed", "int4")
+    job.set_transfer(0.001)
+    assert job.train(3 * TRIAL).choice == DEFAULT
+    np.testing.assert_allclose(job.drain().simulation.nodes().mean(axis=0), mean, atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    "pause",
+    [
+        lambda rank, step: 2.0 * (step < 4),
+        lambda rank, step: 2.0 * (step < 10),
+        lambda rank, step: 1.0 * (step < 10 and rank == 1),
+    ],
+    ids=["four slow steps", "ten slow steps", "a late rank"],
+)
+def test_no_start_decides_for_good(pause):
+    job = TunedJob(0.9, cluster=2)
+    job.pause = pause
+    assert job.train(2 * TRIAL + 5).choice[1] == "int4"
+    assert job.step_seconds() < 0.27
+
+
+@pytest.mark.parametrize("late", ["always the same", "any"])
+def test_late_peers_are_not_taken_for_a_slow_link(late):
+    job, draw = TunedJob(0.001), random.Random(0)
+    job.pause = lambda rank, step: 0.4 * (draw.random() < 0.3 if late == "any" else rank == 2)
+    assert job.train(2 * TRIAL).choice == DEFAULT
+    assert job.step_seconds(TRIAL) > 0.4
+    assert not job.changes
+
+
+def test_it_follows_a_link_that_becomes_slow_and_fast_again():
+    job = TunedJob(0.001, cluster=2, compute=0.5).train(2 * TRIAL)
+    job.set_transfer(2.2)
+    assert job.train(2 * TRIAL).choice == ("backward", "int4")
+    job.set_transfer(0.001)
+    assert job.train(44).choice == DEFAULT
+    assert len(job.changes) == 2
+
+
+def test_a_link_that_wavers_around_a_threshold_changes_the_choice_once():
+    job = TunedJob(0.6, cluster=2, compute=0.2).train(TRIAL)
+    for transfer in (0.5, 0.65) * 6:
+        job.set_transfer(transfer)
+        job.train(TRIAL)
+    assert len(job.changes) == 1
+
+
+def test_every_return_that_was_undone_doubles_the_reviews_before_the_next():
+    tuner = TunedJob(1.0).engines[0].tuner
+    slow, fast, reviews = Choice("atc", "int4"), Choice("atc", None), []
+    for _ in range(6):
+        assert tuner._is_time_for(slow)
+        tuner.chosen = slow
+        reviews.append(next(n for n in range(1, 99) if tuner._is_time_for(fast)))
+        tuner.chosen = fast
+    assert reviews == [2, 4, 8, 16, 32, 32]
+
+
+def test_it_says_once_where_only_the_sparse_recipe_would_do():
+    job = TunedJob(2.0, cluster=2, compute=0.05).train(2 * TRIAL)
+    assert job.choice[1] == "int4"
+    assert job.said.count(ONLY_SPARSE) == 1
+
+
+def test_a_checkpoint_keeps_the_choice_and_the_values():
+    first = TunedJob(1.6, overlaps=False).train(TRIAL + 3)
+    second = TunedJob(0.001, overlaps=False)
+    second.simulation.fill(first.simulation.nodes())
+    for old, new in zip(first.engines, second.engines, strict=True):
+        saved = checked(plain_state(old), new)
+        assert new.tuner.chosen is None, "a check must change nothing"
+        set_state(new, saved)
+    assert first.train(TRIAL + 2).choice == second.train(TRIAL + 2).choice == ("delayed", "int4")
+    assert np.array_equal(first.simulation.nodes(), second.simulation.nodes())
+    assert not second.said
+
+
+def test_with_staleness_it_chooses_the_bits():
+    job = TunedJob(0.7, asked=Choice("awc", "auto"), staleness=1, overlaps=False)
+    assert job.train(2 * TRIAL + 2).choice == ("delayed", "int8")
+
+
+def test_a_slow_all_reduce_is_delayed_and_stays_so():
+    job = TunedJob(0.6, method="rounded_allreduce", overlaps=False, cluster=2).train(TRIAL + 1)
+    assert "method='split_allreduce', bits=4, timing='delayed' from round 8" in job.said[0]
+    job.set_transfer(0.001)
+    assert job.train(3 * TRIAL).choice == ("delayed", None)
+
+
+def test_exact_means_leave_nothing_to_choose():
+    job = TunedJob(0.3, cluster=2, method=LocalSGD(period=2)).train(2 * TRIAL)
+    assert {one.tuner.chosen for one in job.engines} == {None}
+    assert not job.said
+
+
+def test_a_warm_up_without_mixing_does_not_decide():
+    job = TunedJob(0.9, cluster=2, method=Schedule({0: "none", TRIAL + 2: "crossover"}))
+    assert job.train(2 * TRIAL).choice[1] == "int4"
