@@ -85,7 +85,7 @@ def missed_overlap(model: Mapping[str, Any], ranks: Sequence[RankTimes]) -> str:
     if timing == "atc":
         return (
             "In PyTorch, timing='backward' hides messages behind the backward pass; gossip needs "
-            "SGD, Adam or AdamW for that."
+            "an optimizer that updates each tensor by itself for that."
         )
     unpredicted = timing == BACKWARD and not method.needs.replicated
     if unpredicted and not any(one.hidden for one in ranks):

@@ -112,7 +112,8 @@ def attach(
     options = specified(**options) | recipe_from_environment(method, options)
     if current.sample_weight.wants_same_batch:
         options = for_same_batch(options)
-    chosen, engine, _ = choose(method, {**options}, partial(why_unpredicted, type(optimizer)))
+    blocks = partial(why_unpredicted, type(optimizer), options.get("timing"))
+    chosen, engine, _ = choose(method, {**options}, blocks)
     followers = [follower_of(one, overlaps=may_overlap(chosen, engine)) for one in wrappers]
     unused |= not followers or any(one.finds_unused for one in followers)
     first = FirstWeights(optimizer, len(wrappers))

@@ -42,7 +42,8 @@ def distribute(
     current = session.current()
     advise_for_attach(reduction.as_ddp)
     stop_watching()
-    chosen, engine, start = choose(method, options, partial(why_unpredicted, type(optimizer)))
+    blocks = partial(why_unpredicted, type(optimizer), options.get("timing"))
+    chosen, engine, start = choose(method, options, blocks)
     _refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))
     _refuse_ascent(optimizer, chosen)
     if type(optimizer).__name__ != "SGD":

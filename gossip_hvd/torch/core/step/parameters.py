@@ -40,7 +40,8 @@ from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer, weakly
 from gossip_hvd.torch.core.operations import compat, dtensors
 from gossip_hvd.torch.core.operations.backend import horovod
 from gossip_hvd.torch.core.reduction.gradients import Named
-from gossip_hvd.torch.core.step.prediction import Predictions, why_unpredicted
+from gossip_hvd.torch.core.step.predicted_tensors import predictions_for
+from gossip_hvd.torch.core.step.prediction import why_unpredicted
 from gossip_hvd.torch.core.step.ready import ReadyGradients
 from gossip_hvd.torch.core.step.sharding import Sharding
 from gossip_hvd.torch.core.step.weight_copies import MemoryWithCopies, WeightCopies, with_copies
@@ -137,13 +138,14 @@ class TrainedParameters:
         self._lacks_copies = len(sent) < len(copies)
         self.of_fields = [copies[n].parameter if n in copies else by_name[n] for n in names]
         self.early: ReadyGradients | None = None
-        unable = why_it_blocks(model.method) or why_unpredicted(self._optimizer.kind, model.method)
+        kind, timing = self._optimizer.kind, model.options.timing
+        unable = why_it_blocks(model.method) or why_unpredicted(kind, timing, model.method)
         idle = model.delegated or model.session.stays_alone
-        if model.options.timing in (BACKWARD, AUTO) and not (unable or idle):
+        if timing in (BACKWARD, AUTO) and not (unable or idle):
             if model.method.needs.replicated:
                 self.early = ReadyGradients(memory, self.of_fields)
             elif is_worth_predicting(layout):
-                self.early = Predictions(self._optimizer, memory, self.of_fields)
+                self.early = predictions_for(self._optimizer, memory, self.of_fields)
         parameters = [by_name[n] for n in names if n in by_name]
         self.exchanged = {p for p in parameters if p.requires_grad}
         self.resting = not self.exchanged

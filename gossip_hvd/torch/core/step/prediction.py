@@ -2,8 +2,9 @@
 
     ŷ = step(x, c·g)
 
-``step`` is the optimizer's, to the bit (see ``predicted_step``). Gradient clipping and loss scaling
-multiply all gradients by one number after backward; c is that of the last step.
+``step`` is the optimizer's, to the bit (see ``predicted_step`` and ``predicted_tensors``). Gradient
+clipping and loss scaling multiply all gradients by one number after backward; c is that of the last
+step.
 
 A wrong prediction moves the nodes apart, so a step is predicted only after a *regular* one, which
 did what a prediction would have said. A loop that edits weights, single gradients or the learning
@@ -13,6 +14,7 @@ does the rest of a gradient that is not finite, or far larger than the last ones
 
 from __future__ import annotations
 
+import inspect
 import logging
 import math
 import weakref
@@ -61,15 +63,34 @@ PROBED, VALUES = 4, 256
 UNPREDICTABLE = "steps of complex weights, or of 16-bit weights on the CPU, are not predicted"
 
 
-def why_unpredicted(kind: type[torch.optim.Optimizer], method: Method) -> str:
-    """Why this optimizer's steps cannot overlap with backward; empty if they can."""
+def why_unpredicted(kind: type[torch.optim.Optimizer], timing: str | None, method: Method) -> str:
+    """Why this optimizer's steps cannot overlap with backward; empty if they can.
+
+    Under clipping a prediction changes the values slightly, so other optimizers than ``PREDICTED``
+    overlap only if the program gives a ``timing``.
+    """
     if method.needs.replicated or kind in PREDICTED:
         return ""
-    return f"only steps of SGD, Adam and AdamW are predicted, not of {kind.__name__}"
+    # The step of a base class would call the hooks of the program and of this library.
+    steps = {inspect.unwrap(base.step) for base in kind.__mro__ if hasattr(base, "step")}
+    if len(steps - {inspect.unwrap(torch.optim.Optimizer.step)}) > 1:
+        return f"{kind.__name__} overrides the step of another optimizer, which cannot be predicted"
+    if timing is None:
+        return (
+            f"only steps of SGD, Adam and AdamW are predicted by default; for {kind.__name__} pass "
+            "timing='backward' or recipe='auto'"
+        )
+    return ""
 
 
 class Predictions(ReadyGradients):
     """The ``Source`` of gossip; see ``ReadyGradients`` for the arguments after ``optimizer``."""
+
+    elementwise = True
+    MISPREDICTED = (
+        "the learning rate, the weights or the optimizer's state were changed between backward and "
+        "step"
+    )
 
     def __init__(
         self, optimizer: WrappedOptimizer, memory: TorchMemory, parameters: Sequence[torch.Tensor]
@@ -80,7 +101,7 @@ class Predictions(ReadyGradients):
         self._norms: dict[int, float] = {}
         self._measured: dict[int, float] = {}  # also those that are not accepted yet
         self._looked_up, self._last_shard = set[int](), set[int]()  # fields
-        self._tensors = StepInputs(optimizer, memory, parameters)
+        self._tensors = StepInputs(optimizer, memory, parameters, elementwise=self.elementwise)
         self._probes: dict[int, Inputs] = {}
         self._scale: float | None = None
         # The fields, gradients and versions that backward has left.
@@ -192,16 +213,20 @@ class Predictions(ReadyGradients):
 
     def end(self, unsent_bytes: int) -> None:
         """Keep a few values, to see after the step whether it was regular."""
-        measured, found = sorted(self._norms), self._tensors.found
-        spread = measured[:: max(1, len(measured) // PROBED)]
-        firsts = {id(found[i].group): i for i in measured}
-        self._probes = {}
-        for i in self._in_turn(sorted({*spread, *firsts.values()})):
-            one = found[i].inputs(self._gradients[i], 0, VALUES).copied()
-            self._probes[i] = one._replace(gradient=one.gradient.clone(), group=cloned(one.group))
+        self._probes = self._new_probes()
         self._awaits_step, self._scale = True, None
         super().end(unsent_bytes)
         self._tensors.end()
+
+    def _new_probes(self) -> dict[int, Inputs]:
+        measured, found = sorted(self._norms), self._tensors.found
+        spread = measured[:: max(1, len(measured) // PROBED)]
+        firsts = {id(found[i].group): i for i in measured}
+        probes = {}
+        for i in self._in_turn(sorted({*spread, *firsts.values()})):
+            one = found[i].inputs(self._gradients[i], 0, VALUES).copied()
+            probes[i] = one._replace(gradient=one.gradient.clone(), group=cloned(one.group))
+        return probes
 
     def _note_changes(self) -> None:
         """Gossip repeats no round, so ``before_step`` alone looks for changed gradients."""
@@ -252,10 +277,7 @@ class Predictions(ReadyGradients):
                 "norm"
             )
         elif not self._as_predicted(scale):
-            self._irregular(
-                "the learning rate, the weights or the optimizer's state were changed between "
-                "backward and step"
-            )
+            self._irregular(self.MISPREDICTED)
         else:
             trust.count_regular_step(math.sqrt(self._square), scale)
             if trust.regular > trust.needed:
@@ -263,14 +285,17 @@ class Predictions(ReadyGradients):
 
     def _as_predicted(self, scale: float) -> bool:
         probes = list(self._probes.values())
-        before = torch.cat([one.weights for one in probes])
+        before = torch.cat([flat(one.weights)[:VALUES] for one in probes])
         unchanged = abs(scale - 1) < 1e-6
-        expected = self._step.stepped(probes, 1.0 if unchanged else scale)
+        expected = self._stepped_probes(probes, 1.0 if unchanged else scale)
         found = torch.cat([flat(self._weights(i))[:VALUES] for i in self._probes])
         if unchanged:
             return torch.equal(expected, found)
         eps = max(torch.finfo(one.weights.dtype).eps for one in probes)
         return _is_same_move(host_float64(torch.stack([before, expected, found])).numpy(), eps)
+
+    def _stepped_probes(self, probes: Sequence[Inputs], scale: float) -> torch.Tensor:
+        return self._step.stepped(probes, scale)
 
     def _irregular(self, why: str) -> None:
         self._irregularity = why

@@ -49,19 +49,26 @@ class _Checked(NamedTuple):
 class StepInputs:
     """Looks up the tensors of one optimizer; ``parameters`` has that of each field.
 
+    The state of an ``elementwise`` step must lie in memory as its parameter does.
+
     Attributes:
         found: during backward, the fields that have been looked up and can be predicted.
     """
 
     def __init__(
-        self, optimizer: WrappedOptimizer, memory: TorchMemory, parameters: Sequence[torch.Tensor]
+        self,
+        optimizer: WrappedOptimizer,
+        memory: TorchMemory,
+        parameters: Sequence[torch.Tensor],
+        *,
+        elementwise: bool = True,
     ) -> None:
         self._optimizer, self._memory, self._parameters = optimizer, memory, parameters
         self._checked: dict[int, _Checked] = {}  # by the first field of the bucket
         self._runs: dict[tuple[int, int], list[Run]] = {}  # by the chunk's addresses
         self._groups: dict[int, Mapping[str, Any]] = {}  # by the parameter's id
         self._states: dict[int, Mapping[str, Any]] = {}  # likewise
-        self.found = Found()
+        self.found, self._elementwise = Found(), elementwise
         # Between steps, nothing may keep a GPU's memory alive, and FSDP may move its shards.
         self._may_keep = memory.part is whole and not isinstance(memory, DeviceMemory)
 
@@ -122,7 +129,7 @@ class StepInputs:
             # The CPU's kernels round 16-bit values differently at the end of a slice.
             if x.is_complex() or (x.element_size() == 2 and x.device.type == "cpu"):
                 refused.add(i)
-        for name in {name for one in found.values() for name in one.state}:
+        for name in {name for one in found.values() for name in one.state if self._elementwise}:
             holders = [i for i in fields if is_elementwise(name, found[i].state.get(name))]
             parts = memory.parts(holders, [found[i].state[name] for i in holders])
             refused |= memory.misfits(holders, parts)

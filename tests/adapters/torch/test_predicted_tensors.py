@@ -1,0 +1,110 @@
+"""LARS, LAMB and other optimizers overlap with backward on request, with the bits of blocking."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import torch
+from gpu.stand_in import a_card
+from rank import Rank
+from ranks import Job, on_ranks
+from test_torch_backward import STEPS, Run, groups
+
+from gossip_hvd.methods import Crossover
+from gossip_hvd.torch.core.step.prediction import why_unpredicted
+from gossip_hvd.torch.large_batch import LARS
+
+
+class LAMB(torch.optim.Optimizer):
+    """It has the habits of published ones: it changes gradients, itself and its groups."""
+
+    def __init__(self, parameters):
+        super().__init__(parameters, {"lr": 0.01, "betas": (0.9, 0.99)})
+        self.steps = 0
+
+    @torch.no_grad()
+    def step(self):
+        self.steps += 1
+        for group in self.param_groups:
+            group["step"] = group.get("step", 0) + 1
+            for w in group["params"]:
+                state, (beta1, beta2) = self.state[w], group["betas"]
+                m, v = state.setdefault("moments", [torch.zeros_like(w), torch.zeros_like(w)])
+                m.lerp_(self.gradient(w), 1 - beta1)
+                v.lerp_(w.grad.square_(), 1 - beta2)
+                u = m / (1 - beta1**self.steps) / ((v / (1 - beta2 ** group["step"])).sqrt() + 1e-6)
+                state["trust"] = w.norm() / u.norm()
+                w -= group["lr"] * state["trust"] * u
+
+    def gradient(self, w):
+        return w.grad
+
+
+class GloballyClipped(LAMB):
+    def gradient(self, w):
+        return w.grad / sum(p.norm() for group in self.param_groups for p in group["params"])
+
+
+class Noisy(LAMB):
+    def gradient(self, w):
+        return w.grad + torch.randn_like(w)
+
+
+class WithHistory(LAMB):
+    def __init__(self, parameters):
+        super().__init__(parameters)
+        self.history = []
+
+    def gradient(self, w):
+        self.history.append(w.grad.norm())
+        return w.grad / len(self.history)
+
+
+def lars(parameters):
+    return LARS(groups(parameters), 1.0, trust=0.02)
+
+
+def compared(rank, make, **options):
+    """Return the run with these options, which must have the bits of the default, which blocks."""
+    default, run = (Run(rank, make, **how).train() for how in ({}, options))
+    assert default.optimizer.gossip.options.timing == "atc"
+    assert torch.equal(default.weights(), run.weights()), make
+    return run
+
+
+@on_ranks([Job(2), Job(3, "node", 2)])
+def test_steps_of_whole_tensors_are_predicted_to_the_bit(rank: Rank) -> None:
+    overlaps = [False] + [True] * (STEPS - 1)
+    for make in (lars, LAMB, partial(torch.optim.RMSprop, lr=1e-4), torch.optim.Adagrad):
+        assert compared(rank, make, timing="backward").early == overlaps, make
+    assert compared(rank, lars, recipe="auto").early == overlaps
+
+
+@on_ranks([Job(2)])
+def test_they_are_predicted_on_a_gpu(rank: Rank) -> None:
+    with a_card() as device:
+        runs = [Run(rank, lars, device=device, timing=one).train() for one in ("backward", "atc")]
+        assert runs[0].early == [False] + [True] * (STEPS - 1)
+        assert torch.equal(runs[0].weights(), runs[1].weights())
+
+
+@on_ranks([Job(2)])
+def test_a_step_that_needs_more_than_one_tensor_blocks_and_is_not_disturbed(rank: Rank) -> None:
+    for make, why in (
+        (GloballyClipped, "depends on other tensors or on chance"),
+        (Noisy, "depends on other tensors or on chance"),
+        (WithHistory, "WithHistory.step does not work on a copy of one tensor"),
+    ):
+        run = compared(rank, make, timing="backward")
+        assert not any(run.early)
+        assert why in run.optimizer.gossip._training.parameters.early.blocked_by
+
+
+def test_the_step_of_a_base_class_is_never_run_on_copies() -> None:
+    class Logged(torch.optim.SGD):
+        def step(self):
+            pytest.fail("it would call the program's hooks")
+
+    assert "overrides the step" in why_unpredicted(Logged, "backward", Crossover())
+    assert "pass timing='backward'" in why_unpredicted(LARS, None, Crossover())
