@@ -1,0 +1,71 @@
+"""``recipe="auto"`` on real ranks under PyTorch: each way in, and the line of a job without it."""
+
+from __future__ import annotations
+
+import os
+from unittest import mock
+
+import torch
+from paced import paced
+from rank import Rank
+from ranks import Job, on_ranks
+from slow_link import slow_link
+
+import gossip_hvd.torch as hvd
+from gossip_hvd.advice import advise_for_attach
+from gossip_hvd.engine.tuner import TRIAL
+from gossip_hvd.torch import ddp
+
+
+def wrapped(model, optimizer, **options):
+    return hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options).gossip
+
+
+def trained(me, wrap=wrapped, steps=TRIAL + 2, each_step=lambda: None, **options):
+    """Return the merged weights, and the bytes of the last step."""
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.Linear(64, 64))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+    gossip = wrap(model, optimizer, **options)
+    torch.manual_seed(me.rank)
+    for _ in range(steps):
+        before = gossip.bytes_sent
+        optimizer.zero_grad()
+        model(torch.randn(4, 64)).square().mean().backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+        optimizer.step()
+        each_step()
+    sent = gossip.bytes_sent - before
+    gossip.average_parameters()
+    return torch.cat([p.detach().flatten() for p in model.parameters()]), sent
+
+
+@on_ranks([Job(2)])
+def test_on_a_fast_link_auto_has_the_bits_of_the_default_also_with_clipping(me: Rank) -> None:
+    with slow_link(1.0, 0.001):
+        assert torch.equal(trained(me)[0], trained(me, recipe="auto")[0])
+
+
+@on_ranks([Job(2)])
+def test_each_way_in_sends_fewer_bits_on_a_slow_link(me: Rank) -> None:
+    default, whole = trained(me)
+    with slow_link(1.0, 0.3) as told:
+        runs = [trained(me, recipe="auto"), trained(me, method="gossip", recipe="auto")]
+        with mock.patch.dict(os.environ, {"GOSSIP_HVD_RECIPE": "auto"}):
+            runs.append(trained(me))
+        runs.append(trained(me, ddp.attach, recipe="auto"))
+    advise_for_attach(False)
+    for weights, sent in runs:
+        assert sent < whole / 4
+        torch.testing.assert_close(weights, default, rtol=0, atol=0.01)
+    typed = "auto has chosen timing='backward', wire_dtype='int4' from round 8 on"
+    assert sum(line.startswith(typed) for line in told) == len(runs)
+
+
+@on_ranks([Job(2)])
+def test_a_job_without_auto_says_once_what_it_would_gain(me: Rank) -> None:
+    with slow_link(2.0, 1.0) as told, paced(2.0, 3.0) as pass_step:
+        trained(me, steps=24, each_step=lambda: (pass_step(), me.settle()))
+    lines = [line for line in told if "recipe='auto'" in line]
+    assert len(lines) == (me.rank == 0)
+    assert all("waits for its link for 33% of its time" in line for line in lines)
