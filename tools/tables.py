@@ -38,8 +38,8 @@ PAPERS = dict.fromkeys(("gossip_aga", "gasloc"), "†") | dict.fromkeys(
 
 BANDS = {
     "allreduce": (0.3, "none"),
-    "accurate": (2, "processor time; no measured loss of accuracy"),
-    "delayed-int8": (3.5, "1.1 times the steps on 4 nodes"),
+    "accurate": (1.5, "processor time; no measured loss of accuracy"),
+    "int4": (4.5, "processor time; no measured loss of accuracy against the default"),
     "sparse": (
         math.inf,
         "up to 1.1 times the steps on 4 nodes, 1.45 on 16; with tiny batches more, or divergence",

@@ -79,6 +79,9 @@ class DryRun:
         """Return how long the slowest link needs for the bytes of the whole round."""
         ctx, sequence = self._ctx, self._sequence
         yield from largest_everywhere(ctx, sequence, [0.0], PURPOSE)
+        # A second barrier takes a round trip and some polls, as an exchange without bytes would.
+        together = clock()
+        yield from largest_everywhere(ctx, sequence, [0.0], PURPOSE)
         began = clock()
         exchange = Exchange(
             *(ctx.wire, sequence, 0),
@@ -96,8 +99,7 @@ class DryRun:
         while not exchange.done:
             yield self
             exchange.poll()
-        # The lowest rank leaves the barrier one way before the others, and data take another.
-        mine = max(0.0, clock() - began - ctx.wire.round_trip)
+        mine = max(0.0, (clock() - began) - (began - together))
         (slowest,) = yield from largest_everywhere(ctx, sequence, [mine], PURPOSE)
         return slowest / self._fraction
 

@@ -222,7 +222,7 @@ class AutoTuner:
         if needs_sparse(self._present, times) and not self._has_named_sparse:
             self._has_named_sparse = True
             self._say(ONLY_SPARSE)
-        probe = min(times.transfer, _dry_run_seconds(times)) + 8 * times.latency
+        probe = min(times.transfer, _dry_run_seconds(times)) + 12 * times.latency
         self._plan_next_review(step.compute + part * step.waited, probe)
 
     def _measure_link(

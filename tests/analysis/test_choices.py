@@ -88,7 +88,8 @@ def test_auto_and_plan_choose_the_same_row_of_gossip(transfer: float, backward: 
         (1.2, "", "accurate"),
         (2.4, "--late 0.05,1s", "int8"),
         (3.0, "--round-trip 200ms", "delayed-int8"),
-        (5.0, "", "sparse"),
+        (5.0, "", "int4"),
+        (8.0, "", "sparse"),
         (1.4, "--local 1 --compute-ms 250", "delayed-int4"),
         (0.6, "--round-trip 200ms", "delayed"),
         (0.6, "--framework keras", "default"),
@@ -148,13 +149,17 @@ def test_readmes_bands_follow_from_plan() -> None:
 def test_readme_and_plan_advise_what_was_measured_to_be_fastest_of_ours(
     transfer, megabits, round_trip, sites, fastest
 ) -> None:
-    """Four hosts trained a transformer of 1.7 million weights to all-reduce's loss."""
+    """Four hosts trained a transformer of 1.7 million weights to all-reduce's loss.
+
+    The row ``int4`` did not take part.
+    """
     band = next(name for name, (end, _) in tables.BANDS.items() if transfer <= end)
     job = Job.of(4, 1, 4 * 1_700_000, 0.27)
     speeds = Speeds.of_link(megabits * 1e6, round_trip / 2e3, sites and Speeds.of_link(10e9))
     job = in_sites(job, sites, speeds) if sites else job
-    assert recommend(job, speeds).arguments == fastest
-    assert next(row.text for row in CHOICES if row.name == band) == fastest
+    measured = [(row, step) for row, step in recommend(job, speeds).rows if row.name != "int4"]
+    assert among(measured, job.nodes).arguments == fastest
+    assert band == "int4" or next(row.text for row in CHOICES if row.name == band) == fastest
 
 
 def test_the_assumed_multiples_of_steps_are_the_measured_ones() -> None:

@@ -33,7 +33,7 @@ def test_on_a_fast_link_it_has_the_values_of_the_default_and_makes_no_dry_run(mo
     ("transfer", "more", "typed"),
     [
         (0.3, {}, "timing='backward', wire_dtype='int8'"),
-        (0.9, {}, "timing='backward', wire_dtype='int4'"),  # A delay would be as fast.
+        (0.7, {}, "timing='backward', wire_dtype='int4'"),  # A delay would be as fast.
         (0.9, {"overlaps": False, "asked": Choice("atc", "auto")}, "timing='blocking', wire_"),
         (1.6, {"overlaps": False}, "timing='delayed', wire_dtype='int4'"),
         (0.01, {"round_trip": 0.24}, "timing='delayed' from"),
@@ -71,7 +71,7 @@ def test_no_start_decides_for_good(pause):
     job = TunedJob(0.9, cluster=2)
     job.pause = pause
     assert job.train(2 * TRIAL + 5).choice[1] == "int4"
-    assert job.step_seconds() < 0.27
+    assert job.step_seconds() < 0.3
 
 
 @pytest.mark.parametrize("late", ["always the same", "any"])
@@ -85,7 +85,7 @@ def test_late_peers_are_not_taken_for_a_slow_link(late):
 
 def test_it_follows_a_link_that_becomes_slow_and_fast_again():
     job = TunedJob(0.001, cluster=2, compute=0.5).train(2 * TRIAL)
-    job.set_transfer(2.2)
+    job.set_transfer(1.7)
     assert job.train(2 * TRIAL).choice == ("backward", "int4")
     job.set_transfer(0.001)
     assert job.train(44).choice == DEFAULT

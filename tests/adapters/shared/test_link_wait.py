@@ -7,7 +7,7 @@ import random
 import re
 
 import pytest
-from tuned_job import TunedJob
+from tuned_job import POLL_INTERVAL, TunedJob
 
 from gossip_hvd.adapter.checks.link_wait import LinkWait
 from gossip_hvd.engine.choice import Choice
@@ -27,10 +27,11 @@ def told(job, windows=3, arithmetic=0.0):
 
 
 def test_the_gain_that_it_names_is_that_of_auto():
-    (line,) = told(TunedJob(0.9, asked=DEFAULT))
+    (line,) = told(TunedJob(0.7, asked=DEFAULT))
     assert line.endswith("it would choose timing='backward', wire_dtype='int4'.")
     predicted = float(re.search(r"should take (\d+) ms", line)[1]) / 1000
-    assert predicted == pytest.approx(TunedJob(0.9).train(14).step_seconds(), rel=0.2)
+    polls = 7 * POLL_INTERVAL  # Request, data and answer each wait for some.
+    assert predicted <= TunedJob(0.7).train(14).step_seconds() <= predicted + polls
 
 
 @pytest.mark.parametrize("late", ["always the same", "any"])
@@ -38,7 +39,7 @@ def test_late_peers_are_no_slow_link(late):
     job, draw = TunedJob(0.001, asked=DEFAULT), random.Random(0)
     job.pause = lambda rank, step: 0.4 * (draw.random() < 0.3 if late == "any" else rank == 2)
     assert not told(job)
-    assert job.step_seconds(6) > 2 * job.compute
+    assert job.step_seconds(6) > 1.5 * job.compute
 
 
 @pytest.mark.parametrize(
