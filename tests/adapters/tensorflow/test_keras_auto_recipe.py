@@ -24,6 +24,6 @@ def test_fit_changes_timing_and_wire_on_a_slow_link(me: Rank) -> None:
         model.fit(inputs, inputs, batch_size=8, verbose=0)
     assert any("chosen timing='delayed', wire_dtype='int4' from round 8" in one for one in told)
     assert optimizer.gossip.bytes_sent < (TRIAL + 2.5) * optimizer.gossip.layout.nbytes
-    hvd.average_parameters(model)
+    hvd.average_variables(model.weights)
     assert float(np.mean((model(inputs) - inputs) ** 2)) < 0.8 * before
     assert np.array_equal(*me.gather(model.get_weights()[0]))
