@@ -85,7 +85,7 @@ FAULTS = {
     ),
     "biased-rounding": Fault(
         "compression/modulo.py",
-        "seeded_random.uniform_integer(256, seed, number, chunk, OFFSETS)",
+        "seeded_random.uniform_integer(256, seed, number, 0, OFFSETS)",
         "0",
         "compression engine/test_narrow.py",
     ),

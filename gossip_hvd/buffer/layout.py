@@ -10,7 +10,7 @@ range is cut in several ways, each a list of byte offsets:
   one dtype and, for every size of a node, one owner. It is one message and is mixed as a whole.
 
 So a chunk of a large parameter lies in this parameter alone, and is sent and mixed in place.
-Plain gossip of unquantized weights has larger *buckets* in place of grains; see ``bucket_grid``.
+Plain gossip of weights has larger *buckets* in place of grains; see ``bucket_grid``.
 
 Published hierarchical gossip sends the whole model through one rank of each node. But the ranks of
 a node hold equal weights, so each can send a share: the mathematics is the same, and every core and
@@ -282,11 +282,19 @@ class Layout:
         return self._grid(self.segments, node_sizes, largest, self._grains(LARGE))
 
     def bucket_grid(
-        self, node_sizes: Iterable[int], largest: int, bucket: int, *, joins_segments: bool
+        self,
+        node_sizes: Iterable[int],
+        largest: int,
+        bucket: int,
+        *,
+        joins_segments: bool,
+        cuts: Sequence[int] = (),
     ) -> ChunkGrid:
         """Return ``segment_grid`` with buckets of about so many bytes in place of grains.
 
         With ``joins_segments`` a chunk may span several segments, and belongs to the first.
+        With ``cuts``, a bucket beyond ``largest`` is divided only at these ascending addresses,
+        which are at most that far apart.
         """
         segments = [0 if joins_segments else self.segment_at(start) for start in self.offsets]
         tensors = [(f.nbytes, (f.dtype, s)) for f, s in zip(self.fields, segments, strict=True)]
@@ -297,7 +305,7 @@ class Layout:
             firsts.insert(1, head)
         buckets = [(edges[i], edges[j], self.fields[i].dtype) for i, j in pairwise([*firsts, -1])]
         spans = [Span(0, self.nbytes)] if joins_segments else self.segments
-        chunks = self._grid(spans, node_sizes, largest, buckets).chunks
+        chunks = self._grid(spans, node_sizes, largest, buckets, cuts).chunks
         return ChunkGrid(
             tuple(dataclasses.replace(c, unit=self.segment_at(c.start)) for c in chunks),
             tuple(segment.name for segment in self.segments),
@@ -353,6 +361,7 @@ class Layout:
         node_sizes: Iterable[int],
         largest: int,
         grains: Sequence[tuple[int, int, str]],
+        allowed: Sequence[int] = (),
     ) -> ChunkGrid:
         grain_starts = [start for start, _, _ in grains]
         cuts = {0, self.nbytes, *grain_starts}
@@ -366,9 +375,20 @@ class Layout:
             edges = sorted(own)
             for a, b in pairwise(edges):
                 dtype = grains[bisect_right(grain_starts, a) - 1][2]
-                for start in range(a, b, largest):
-                    chunks.append(Chunk(len(chunks), unit, start, min(b, start + largest), dtype))
+                for start, stop in _divided(a, b, largest, allowed):
+                    chunks.append(Chunk(len(chunks), unit, start, stop, dtype))
         return ChunkGrid(tuple(chunks), tuple(span.name for span in spans))
+
+
+def _divided(
+    start: int, stop: int, largest: int, allowed: Sequence[int]
+) -> Iterator[tuple[int, int]]:
+    """Yield ranges of up to ``largest`` bytes; they meet at ``allowed`` addresses, if any are."""
+    while start + largest < stop:
+        end = allowed[bisect_right(allowed, start + largest) - 1] if allowed else start + largest
+        yield start, end
+        start = end
+    yield start, stop
 
 
 def even_cuts(nbytes: int, count: int) -> tuple[int, ...]:

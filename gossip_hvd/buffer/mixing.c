@@ -70,6 +70,22 @@ FAST int gossip_add_difference(long n, float w, const float *x, const float *r, 
     RESULTS(out[i] = x[i] + apart(r[i], s[i]) * w);
 }
 
+FAST static int add(long n, const float *change, float *x) {
+    RESULTS(x[i] = x[i] + change[i]);
+}
+
+/* Adds w (r - s) to the tensors that a chunk lies in; if `s` is null, `r` is that change. */
+int gossip_add_scattered(long count, const Place *places, float *const *tensors, float w,
+                         const float *s, const float *r) {
+    int finite = 1;
+    for (long k = 0; k < count; k++) {
+        long n = places[k].n, at = places[k].at;
+        float *x = tensors[k] + places[k].first;
+        finite &= s ? gossip_add_difference(n, w, x, r + at, s + at, x) : add(n, r + at, x);
+    }
+    return finite;
+}
+
 FAST int gossip_add_twice(long n, const float *change, float *x, float *copy) {
     RESULTS(copy[i] = x[i] = x[i] + change[i]);
 }

@@ -120,13 +120,31 @@ def combine_scattered(
     Returns:
         Whether the results are finite; None if nothing was mixed, since the loop cannot be used.
     """
+    how = ctypes.c_float(weight), ctypes.c_float(1.0 - weight), int(weight == 0.5)
+    return _run_scattered("blend", tensors, places, how, predicted, received)
+
+
+def add_scattered(
+    tensors: Sequence[Array], places: bytes, sent: Array | None, received: Array, weight: float
+) -> bool | None:
+    """As ``combine_scattered``, in difference form; without ``sent``, ``received`` is added."""
+    return _run_scattered("add", tensors, places, [ctypes.c_float(weight)], sent, received)
+
+
+def _run_scattered(
+    name: str,
+    tensors: Sequence[Array],
+    places: bytes,
+    factors: Sequence[object],
+    sent: Array | None,
+    received: Array,
+) -> bool | None:
     addresses = [*map(ctypes.addressof, map(_POINTER.from_buffer, tensors))]
     if (library := _library()) is None or math.gcd(*addresses) % FLOAT32.itemsize:
         return None  # Weights that are mapped from a file may not be aligned.
     where = ctypes.c_long(len(tensors)), places, struct.pack(f"{len(tensors)}P", *addresses)
-    how = ctypes.c_float(weight), ctypes.c_float(1.0 - weight), int(weight == 0.5)
-    sent = None if predicted is None else _POINTER.from_buffer(predicted)
-    return bool(library.gossip_blend_scattered(*where, *how, sent, _POINTER.from_buffer(received)))
+    values = None if sent is None else _POINTER.from_buffer(sent), _POINTER.from_buffer(received)
+    return bool(getattr(library, f"gossip_{name}_scattered")(*where, *factors, *values))
 
 
 def _loop_for(weight: float) -> tuple[str, tuple[float, ...]]:

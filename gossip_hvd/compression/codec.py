@@ -18,6 +18,7 @@ from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.buffer.numpy_compat import cast_into
+from gossip_hvd.compression.rows import Rows
 
 KEYS = 1 << 33
 """Index of the random numbers for keys; topologies and lattices use smaller ones."""
@@ -44,6 +45,7 @@ class Side(NamedTuple):
         distances: for a relative codec, how far a peer's values are from these in each row;
             ``encode`` reads them, ``decode`` writes them.
         out: memory that ``decode`` may use for its result.
+        rows: for a relative codec, those of the message; None if it holds one tensor.
     """
 
     key: int = 0
@@ -51,6 +53,7 @@ class Side(NamedTuple):
     own: Array | None = None
     distances: Array | None = None
     out: Array | None = None
+    rows: Rows | None = None
 
 
 class Codec(ABC):

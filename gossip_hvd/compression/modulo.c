@@ -19,8 +19,13 @@ static inline void points_of(const float *x, long n, float step, float offset, u
     for (long i = 0; i < n; i++) points[i] = bits_of((x[i] * inverse - offset) + MAGIC);
 }
 
+/* The point that is nearest to zero stands for 0 itself. */
 static inline void values_of(const uint32_t *points, long n, float step, float offset, float *x) {
-    for (long i = 0; i < n; i++) x[i] = ((value_of(points[i]) - MAGIC) + offset) * step;
+    uint32_t zero = bits_of(MAGIC - offset);
+    for (long i = 0; i < n; i++) {
+        float value = ((value_of(points[i]) - MAGIC) + offset) * step;
+        x[i] = value_of(bits_of(value) & -(uint32_t)(points[i] != zero));
+    }
 }
 
 static inline uint32_t hash_of(const uint32_t *points, long n, float step,
@@ -76,11 +81,12 @@ static inline void fetch_next(const float *row) {
 }
 
 /* sent, which may be x, receives what a reader gets; distances and reach give the steps. */
-WIDE void gossip_write(const float *x, long size, int bits, float offset, const uint32_t *factors,
-                       const float *distances, float reach, head *heads, uint8_t *out, float *sent) {
+WIDE void gossip_write(const float *x, const int32_t *sizes, long rows, int bits, float offset,
+                       const uint32_t *factors, const float *distances, float reach, head *heads,
+                       uint8_t *out, float *sent) {
     uint32_t points[ROW];
-    for (long start = 0; start < size; start += ROW, heads++) {
-        long n = size - start < ROW ? size - start : ROW;
+    for (long row = 0, start = 0; row < rows; start += sizes[row++], heads++) {
+        long n = sizes[row];
         heads->step = step_of(x + start, n, *distances++, reach);
         fetch_next(x + start);
         points_of(x + start, n, heads->step, offset, points);
@@ -93,13 +99,14 @@ WIDE void gossip_write(const float *x, long size, int bits, float offset, const 
 }
 
 /* distances receives one number for each row, infinite if it cannot be read; out may be NULL. */
-WIDE void gossip_read(const head *heads, const uint8_t *in, const float *near, long size, int bits,
-                      float offset, const uint32_t *factors, float *distances, float *out) {
+WIDE void gossip_read(const head *heads, const uint8_t *in, const float *near, const int32_t *sizes,
+                      long rows, int bits, float offset, const uint32_t *factors, float *distances,
+                      float *out) {
     uint32_t points[ROW];
     uint8_t low[ROW];
     int unused = 32 - bits;
-    for (long start = 0; start < size; start += ROW, heads++) {
-        long n = size - start < ROW ? size - start : ROW;
+    for (long row = 0, start = 0; row < rows; start += sizes[row++], heads++) {
+        long n = sizes[row];
         int far = 0;
         points_of(near + start, n, heads->step, offset, points);
         fetch_next(near + start);

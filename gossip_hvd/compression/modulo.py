@@ -1,6 +1,6 @@
 """Modulo quantization to 8, 6 or 4 bits; the receiver decodes against its own weights.
 
-A *row* of ``ROW`` values has a lattice of its own: the points s (κ + o) for all integers κ. Its
+A *row* (``rows.py``) has a lattice of its own: the points s (κ + o) for all integers κ. Its
 step s comes with the message. The offset o in [0, 1) is known to both sides and is new in every
 round. The sender replaces x by the nearest point, x̂ = s (κ + o), and sends κ mod 2ᵏ. The receiver
 takes the point of this class that is nearest to its own value. This is x̂ itself, to the bit, if the
@@ -11,6 +11,9 @@ and it must ask for the row in full.
 
 Since o is random, the error x̂ − x is uniform in ± s/2 and has no preferred sign. Mixing uses x̂ for
 the sender's own values too, x ← x + w (x̂ⱼ − x̂ᵢ), so the mean over nodes stays exact.
+
+The one point that is nearest to zero stands for 0 itself. So a weight that is zero on all nodes,
+such as a pruned one, stays zero. A value that is rounded to this point has an error of up to s.
 
 Lu and De Sa, "Moniqua: modulo quantized communication in decentralized SGD", ICML 2020 (arXiv
 2002.11787). There one step serves the whole model, and must suit its largest difference.
@@ -27,7 +30,9 @@ import ctypes
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
+from itertools import groupby
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -37,9 +42,10 @@ from gossip_hvd.buffer.compiled import load
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.codec import CODECS, Side
-from gossip_hvd.compression.relative import ROW as ROW
 from gossip_hvd.compression.relative import RelativeCodec
-from gossip_hvd.compression.relative import rows_of as rows_of
+from gossip_hvd.compression.rows import ROW as ROW
+from gossip_hvd.compression.rows import Rows
+from gossip_hvd.compression.rows import rows_of as rows_of
 
 BATCH = 32
 """Rows that NumPy works on at once, so that its scratch memory stays in the cache."""
@@ -78,10 +84,6 @@ class Modulo(RelativeCodec):
         """The largest difference of two values that is always read right, in steps."""
         return 2.0 ** (self.bits - 1) - 2.5
 
-    def nbytes(self, size: int) -> int:
-        """Bytes of a message of ``size`` values, which is a multiple of 8."""
-        return rows_of(size) * HEAD.itemsize + size * self.bits // 8
-
     def encode(self, values: Array, out: Bytes, side: Side) -> None:
         """Write the residues of ``values``, and x̂ to ``side.own``, which may be ``values``.
 
@@ -94,11 +96,12 @@ class Modulo(RelativeCodec):
         if sent is not values and not (compiled and mixing.fit(values, sent)):
             sent[...] = values
             values = sent
-        heads, residues = self._parts(out, values.size)
+        rows = side.rows or Rows(values.size)
+        heads, residues = self._parts(out, rows)
         if compiled is None:
-            _NumPy.write(sent, self, offset, distances, heads, residues)
+            _NumPy.write(sent, rows, self, offset, distances, heads, residues)
         else:
-            compiled.write(values, self, offset, distances, heads, residues, sent)
+            compiled.write(values, rows, self, offset, distances, heads, residues, sent)
 
     def decode(self, message: Bytes, side: Side) -> Array:
         """The sender's x̂; wrong in the rows whose ``side.distances`` become infinite."""
@@ -112,23 +115,24 @@ class Modulo(RelativeCodec):
         near, distances = side.own, side.distances
         assert near is not None
         assert distances is not None
-        heads, residues = self._parts(message, near.size)
-        (_compiled() or _NumPy).read(heads, residues, near, self, side.key / 256, distances, out)
+        rows, offset = side.rows or Rows(near.size), side.key / 256
+        heads, residues = self._parts(message, rows)
+        (_compiled() or _NumPy).read(heads, residues, near, rows, self, offset, distances, out)
 
-    def key(self, seed: int, number: int, chunk: int) -> int:
+    def key(self, seed: int, number: int) -> int:
         """256 o."""
-        return seeded_random.uniform_integer(256, seed, number, chunk, OFFSETS)
+        return seeded_random.uniform_integer(256, seed, number, 0, OFFSETS)
 
-    def coarsest(self, messages: Iterable[Bytes], size: int) -> Array:
+    def coarsest(self, messages: Iterable[Bytes], rows: Rows) -> Array:
         """The largest step s of each row."""
-        steps = [self._parts(one, size)[0]["step"] for one in messages]
+        steps = [self._parts(one, rows)[0]["step"] for one in messages]
         found: Array = np.max(steps, axis=0, where=np.isfinite(steps), initial=0)
         return found
 
-    def _parts(self, message: Bytes, size: int) -> tuple[Array, Bytes]:
+    def _parts(self, message: Bytes, rows: Rows) -> tuple[Array, Bytes]:
         """The heads of the rows, and the residues."""
-        middle = rows_of(size) * HEAD.itemsize
-        return message[:middle].view(HEAD), message[middle : self.nbytes(size)]
+        middle = rows.count * HEAD.itemsize
+        return message[:middle].view(HEAD), message[middle:]
 
 
 WIDTHS = {"int8": Modulo(8, 2.0), "int6": Modulo(6, 1.75), "int4": Modulo(4, 1.25)}
@@ -141,15 +145,16 @@ class _Compiled:
     def __init__(self, library: ctypes.CDLL) -> None:
         self._write, self._read = library.gossip_write, library.gossip_read
         pointer, number, real = ctypes.c_void_p, ctypes.c_long, ctypes.c_float
-        self._write.argtypes = [pointer, number, ctypes.c_int, real, pointer, pointer, real]
-        self._write.argtypes += [pointer] * 3
-        self._read.argtypes = [*[pointer] * 3, number, ctypes.c_int, real, *[pointer] * 3]
+        rows_and_lattice: list[Any] = [pointer, number, ctypes.c_int, real, pointer]
+        self._write.argtypes = [pointer, *rows_and_lattice, pointer, real, *[pointer] * 3]
+        self._read.argtypes = [*[pointer] * 3, *rows_and_lattice, pointer, pointer]
         self._write.restype = self._read.restype = None
         self._factors = FACTORS.ctypes.data
 
     def write(
         self,
         x: Array,
+        rows: Rows,
         width: Modulo,
         offset: float,
         distances: Array,
@@ -159,13 +164,15 @@ class _Compiled:
     ) -> None:
         steps = distances.ctypes.data, width.reach
         into = heads.ctypes.data, residues.ctypes.data, sent.ctypes.data
-        self._write(x.ctypes.data, x.size, width.bits, offset, self._factors, *steps, *into)
+        sizes = rows.sizes.ctypes.data, rows.count
+        self._write(x.ctypes.data, *sizes, width.bits, offset, self._factors, *steps, *into)
 
     def read(
         self,
         heads: Array,
         residues: Bytes,
         near: Array,
+        rows: Rows,
         width: Modulo,
         offset: float,
         distances: Array,
@@ -173,7 +180,8 @@ class _Compiled:
     ) -> None:
         from_whom = heads.ctypes.data, residues.ctypes.data, near.ctypes.data
         into = distances.ctypes.data, None if out is None else out.ctypes.data
-        self._read(*from_whom, near.size, width.bits, offset, self._factors, *into)
+        sizes = rows.sizes.ctypes.data, rows.count
+        self._read(*from_whom, *sizes, width.bits, offset, self._factors, *into)
 
 
 @cache
@@ -188,6 +196,7 @@ class _NumPy:
     @staticmethod
     def write(
         x: Array,
+        rows: Rows,
         width: Modulo,
         offset: float,
         distances: Array,
@@ -195,12 +204,12 @@ class _NumPy:
         residues: Bytes,
     ) -> None:
         bits = width.bits
-        for rows, place in _batches(x.size):
-            part = x[place].reshape(rows.stop - rows.start, -1)
-            heads["step"][rows] = _steps(part, distances[rows], width)
-            steps = heads["step"][rows, None]
+        for batch, place in _batches(rows):
+            part = x[place].reshape(batch.stop - batch.start, -1)
+            heads["step"][batch] = _steps(part, distances[batch], width)
+            steps = heads["step"][batch, None]
             points = _points(part, steps, offset)
-            heads["hash"][rows] = _hash(points, steps)
+            heads["hash"][batch] = _hash(points, steps)
             packed = _packed(_low(points), bits)
             residues[place.start * bits // 8 :][: packed.size] = packed.ravel()
             np.copyto(part, _values(points, steps, offset), where=np.isfinite(steps))
@@ -210,15 +219,16 @@ class _NumPy:
         heads: Array,
         residues: Bytes,
         near: Array,
+        rows: Rows,
         width: Modulo,
         offset: float,
         distances: Array,
         out: Array | None,
     ) -> None:
         bits, unused = width.bits, 8 - width.bits
-        for rows, place in _batches(near.size):
-            part = near[place].reshape(rows.stop - rows.start, -1)
-            steps = heads["step"][rows, None]
+        for batch, place in _batches(rows):
+            part = near[place].reshape(batch.stop - batch.start, -1)
+            steps = heads["step"][batch, None]
             points = _points(part, steps, offset)
             packed = residues[place.start * bits // 8 : place.stop * bits // 8]
             apart = _unpacked(packed.reshape(len(part), -1), bits) - _low(points)
@@ -226,21 +236,22 @@ class _NumPy:
             nearest = (apart << unused).view(np.int8) >> unused
             points.view(np.int32)[...] += nearest
             far = np.abs(nearest.astype(np.int16)).max(axis=1)
-            right = (_hash(points, steps) == heads["hash"][rows]) & np.isfinite(steps[:, 0])
+            right = (_hash(points, steps) == heads["hash"][batch]) & np.isfinite(steps[:, 0])
             with np.errstate(invalid="ignore"):
-                distances[rows] = np.where(right, far * steps[:, 0], np.inf)
+                distances[batch] = np.where(right, far * steps[:, 0], np.inf)
             if out is not None:
                 out[place] = _values(points, steps, offset).ravel()
 
 
-def _batches(size: int) -> Iterator[tuple[slice, slice]]:
-    """Slices of rows and of their values: whole rows, several at once, then a shorter one."""
-    whole = size // ROW
-    for first in range(0, whole, BATCH):
-        last = min(first + BATCH, whole)
-        yield slice(first, last), slice(first * ROW, last * ROW)
-    if size % ROW:
-        yield slice(whole, whole + 1), slice(whole * ROW, size)
+def _batches(rows: Rows) -> Iterator[tuple[slice, slice]]:
+    """Slices of neighbouring rows that have one length, and of their values."""
+    first = start = 0
+    for size, run in groupby(rows.sizes.tolist()):
+        end = first + len([*run])
+        while first < end:
+            count = min(BATCH, end - first)
+            yield slice(first, first + count), slice(start, start + count * size)
+            first, start = first + count, start + count * size
 
 
 def _steps(x: Array, distances: Array, width: Modulo) -> Array:
@@ -261,11 +272,13 @@ def _points(x: Array, steps: Array, offset: float) -> Array:
 
 
 def _values(points: Array, steps: Array, offset: float) -> Array:
-    """The points themselves, s (κ + o); overwrites ``points``."""
+    """The points themselves, s (κ + o), but 0 for the nearest to it; overwrites ``points``."""
+    is_zero = points == MAGIC - np.float32(offset)
     with np.errstate(over="ignore", invalid="ignore"):
         points -= MAGIC
         points += np.float32(offset)
         points *= steps
+    points[is_zero] = 0
     return points
 
 

@@ -28,6 +28,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
+from typing import cast
 
 import numpy as np
 
@@ -125,20 +126,31 @@ class ChunkApplier:
         chunk.received = []  # The next quantized chunk is decoded into the same memory.
 
     def _mix_into_tensors(self, chunk: ChunkState) -> bool:
-        """Mix one peer's float32 without a copy of the chunk; return False if that cannot be."""
+        """Mix one peer's values into float32 tensors where they lie; False if that cannot be."""
         form, memory = chunk.format, self._values.memory
-        is_exact = form.place.dtype == "float32" and not form.rounded
-        is_fresh = chunk.copy is None or self._spec.predicted
-        has_one_peer = len(chunk.received) == 1 and self._nan_policy != "skip"
-        if not (is_exact and is_fresh and has_one_peer and isinstance(memory, FieldMemory)):
+        is_float32 = form.own == form.dtype == np.float32 and isinstance(memory, FieldMemory)
+        # A delayed round also refills its copy, and a variance is raised to its rounding.
+        is_only_mixed = not (self._spec.rules.ends_in_next_step or chunk.slot == VARIANCE)
+        has_one_peer = len(chunk.sources) == 1 and self._nan_policy != "skip"
+        if not (is_float32 and is_only_mixed and has_one_peer):
             return False
-        if not (where := memory.float32_places(chunk.slot, form.place.start, form.place.stop)):
+        if not (form.encoded or chunk.copy is None or self._spec.predicted):
             return False
-        transfer, received = chunk.received[0]
-        is_finite = mixing.combine_scattered(*where, chunk.copy, received, transfer.weight)
-        if is_finite is False and policy_of(self._nan_policy, chunk.slot) == "raise":
+        places = cast(FieldMemory, memory).float32_places
+        if not (where := places(chunk.slot, form.place.start, form.place.stop)):
+            return False
+        if chunk.change is not None:
+            is_finite = mixing.add_scattered(*where, None, chunk.change, 1.0)
+        else:
+            ((transfer, received),) = self._read(chunk)
+            mix = mixing.add_scattered if form.encoded else mixing.combine_scattered
+            is_finite = mix(*where, chunk.copy, received, transfer.weight)
+        if is_finite is None:
+            return False
+        if not is_finite and policy_of(self._nan_policy, chunk.slot) == "raise":
             raise refusal(self.about(chunk), self._node, chunk.received)
-        return is_finite is not None
+        self._coders[form.kind].mixed(chunk, None)
+        return True
 
     def _apply_sum(self, coder: SparseCoder, chunk: ChunkState, slots: Slots) -> None:
         sent, total = coder.decoded(chunk)

@@ -22,6 +22,8 @@ from gossip_hvd.buffer.layout import ALIGN, LARGEST_MESSAGE, Chunk, Layout, Span
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
 from gossip_hvd.compression.codec import CODECS, Codec, Plain
+from gossip_hvd.compression.relative import RelativeCodec
+from gossip_hvd.compression.rows import RowGrid, Rows
 from gossip_hvd.errors import unknown
 from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, VARIANCE, WEIGHTS, Transfer
 from gossip_hvd.transport.exchange import Message
@@ -93,6 +95,7 @@ class ChunkFormat:
         place: its addresses.
         codec: of its messages.
         in_mean: whether it belongs to a quantized mean, whose senders keep no copy of the values.
+        rows: those of a relative codec; None for other codecs.
         kind: how its messages are treated.
         encoded: whether the copy of what is sent holds the values and, behind them, the message.
         dtype: of the values in that copy, which are those that a peer gets.
@@ -110,6 +113,7 @@ class ChunkFormat:
     place: Chunk
     codec: Codec
     in_mean: bool = False
+    rows: Rows | None = None
     kind: Kind = field(init=False)
     encoded: bool = field(init=False)
     dtype: np.dtype[Any] = field(init=False)
@@ -135,6 +139,8 @@ class ChunkFormat:
         self.encoded = self.kind in ("encoded", "relative")
         self.rounded = self.encoded or self.dtype != own
         self.seen, self.nbytes = self.size * self.dtype.itemsize, codec.nbytes(self.size)
+        if isinstance(codec, RelativeCodec):
+            self.nbytes = codec.nbytes(self.size, self.rows)
         if codec.sparse:  # The message is all that is kept.
             self.seen = self.nbytes
         self.copied = self.nbytes + self.encoded * self.seen
@@ -148,9 +154,12 @@ class ChunkFormat:
         return values, copy[self.copied - self.nbytes : self.copied]
 
 
-def on_wire(place: Chunk, slot: str, wire_dtype: str | None) -> ChunkFormat:
-    """One slot of the chunk as it travels in gossip."""
-    return ChunkFormat(place, codec_of(wire_dtype, slot, place))
+def on_wire(
+    place: Chunk, slot: str, wire_dtype: str | None, rows: RowGrid | None = None
+) -> ChunkFormat:
+    """One slot of the chunk as it travels in gossip; without ``rows`` it counts as one tensor."""
+    codec = codec_of(wire_dtype, slot, place)
+    return ChunkFormat(place, codec, rows=rows.of(place) if rows and codec.relative else None)
 
 
 def largest_chunk(message: int, dtype: str, wire_dtype: str | None) -> int:

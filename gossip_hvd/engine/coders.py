@@ -24,14 +24,8 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.numpy_compat import cast_into
 from gossip_hvd.compression.codec import Codec, Side, key_of
-from gossip_hvd.compression.relative import (
-    Distances,
-    RelativeCodec,
-    completed,
-    raise_to,
-    rows_of,
-    values_of,
-)
+from gossip_hvd.compression.relative import Distances, RelativeCodec, completed, raise_to
+from gossip_hvd.compression.rows import Rows
 from gossip_hvd.engine.chunks import Arena, ChunkMessage, ChunkState, Key, Kind
 from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.engine.values import Values
@@ -164,7 +158,7 @@ class Coder:
         """Replace what has been received by the values of each source, once all are complete."""
 
     def mixed(self, state: ChunkState, now: Array | None) -> None:
-        """A chunk that was read has been mixed into ``now``; None if that is on a GPU."""
+        """A chunk that was read has been mixed into ``now``; None if that is not one array here."""
 
     def start_applying(self) -> None:
         """Note that chunks are applied as they arrive from now on."""
@@ -370,18 +364,19 @@ class RelativeCoder(EncodingCoder):
         self._found: dict[ChunkState, list[Array]] = {}
         self._steps: dict[ChunkState, Array] = {}
         self._unanswered: list[tuple[ChunkState, int, Array]] = []
+        self._keys: dict[str, int] = {}
 
     def take(self, state: ChunkState, values: Array, out: Bytes, *, exact: bool = False) -> None:
         """For receivers as near as they are known to be now; if ``exact``, all rows go again."""
         distances = self._distances.of(state.slot, state.format.place).copy()
         if exact:
             distances[...] = np.inf
-        self._waiting[state] = values, out, Side(self._key(state), 0, state.copy, distances)
+        self._waiting[state] = values, out, self._side(state, distances)
 
     def message(self, state: ChunkState, peer: int, tag: int, data: Bytes) -> Message:
         """The chunk's copy is kept until ``peer`` has answered."""
         state.pending += 1
-        bits = np.empty(-(-rows_of(state.format.size) // 8), np.uint8)
+        bits = np.empty(-(-_rows(state).count // 8), np.uint8)
         self._exchange.receive_direct(
             Answer(peer, *self._about("answer", state, bits), state=state)
         )
@@ -406,13 +401,13 @@ class RelativeCoder(EncodingCoder):
         """See ``Coder``."""
         if state in self._found:
             return
-        size, mine = state.format.size, self._own(state)
+        rows, mine = _rows(state), self._own(state)
         found = self._found[state] = []
         if state.slot == VARIANCE:
             assert state.outgoing is not None
             _, own = state.format.parts(state.outgoing)
             messages = [own, *(data for _, data in state.received)]
-            self._steps[state] = self._codec(state).coarsest(messages, size)
+            self._steps[state] = self._codec(state).coarsest(messages, rows)
         for i, (_, peer) in enumerate(state.sources):
             transfer, data = state.received[i]
             known = self._last.pop((state, peer), None)
@@ -420,14 +415,14 @@ class RelativeCoder(EncodingCoder):
             again = self._again.pop((state, peer), None)
             if again is not None:
                 values[again.where] = again.data.view(np.float32)
-                distances = completed(distances, values, mine)
+                distances = completed(distances, values, mine, rows)
             found.append(distances)
             state.received[i] = transfer, values
 
     def mixed(self, state: ChunkState, now: Array | None) -> None:
         """Keep a second moment above its rounding, and learn how far apart the nodes are."""
         if now is not None and (steps := self._steps.pop(state, None)) is not None:
-            raise_to(now, steps)
+            raise_to(now, steps, _rows(state))
             state.renewed = False
         if found := self._found.pop(state):
             self._distances.learn(state.slot, state.format.place, found, self._codec(state).margin)
@@ -447,9 +442,9 @@ class RelativeCoder(EncodingCoder):
         out = state.room  # The change of the chunk will take their place.
         if out is None or len(state.sources) > 1 or out.dtype != np.float32:
             out = None
-        distances = np.empty(rows_of(state.format.size), np.float32)
-        side = Side(self._key(state), 0, self._own(state), distances, out)
-        return state.format.codec.decode(data, side), distances
+        distances = np.empty(_rows(state).count, np.float32)
+        self.finish(state)
+        return state.format.codec.decode(data, self._side(state, distances, out)), distances
 
     def _try(self, state: ChunkState, peer: int, data: Bytes) -> bool:
         """Answer which rows cannot be decoded, and await them; True if there are none."""
@@ -470,8 +465,8 @@ class RelativeCoder(EncodingCoder):
 
     def _answer(self, state: ChunkState, peer: int, unread: Array) -> None:
         if unread.any():
-            where = _where(unread, size := state.format.size)
-            count = size if isinstance(where, slice) else np.count_nonzero(where)
+            where = _where(unread, _rows(state))
+            count = state.format.size if isinstance(where, slice) else np.count_nonzero(where)
             about = self._about("again", state, np.empty(4 * count, np.uint8))
             self._exchange.receive_direct(Again(peer, *about, state=state, where=where))
         self._exchange.send_direct(
@@ -480,16 +475,19 @@ class RelativeCoder(EncodingCoder):
 
     def _send_again(self, state: ChunkState, peer: int, bits: Bytes) -> None:
         """Send the rows in full whose bits are 1."""
-        unread = np.unpackbits(bits, count=rows_of(state.format.size)).view(np.bool_)
+        unread = np.unpackbits(bits, count=_rows(state).count).view(np.bool_)
         if unread.any():
             self._outbox.record("fallback", *self._turn, state.key[1], peer)
-            where = _where(unread, state.format.size)
+            where = _where(unread, _rows(state))
             about = self._about("again", state, self._own(state)[where].view(np.uint8))
             state.pending += 1  # All rows are sent from where they lie.
             self._exchange.send_direct(Again(peer, *about, state=state, where=where), reported=True)
 
-    def _key(self, state: ChunkState) -> int:
-        return self._codec(state).key(self._outbox.seed, self._outbox.number, state.key[1])
+    def _side(self, state: ChunkState, distances: Array, out: Array | None = None) -> Side:
+        if (key := self._keys.get(state.slot)) is None:
+            box = self._outbox
+            key = self._keys[state.slot] = self._codec(state).key(box.seed, box.number)
+        return Side(key, 0, state.copy, distances, out, state.format.rows)
 
     def _about(self, kind: str, state: ChunkState, data: Bytes) -> tuple[int, Bytes, int]:
         """A message's tag, its data and the index of its chunk."""
@@ -497,8 +495,13 @@ class RelativeCoder(EncodingCoder):
         return tag_of(kind, *self._turn, index, SHARED_SLOTS.index(slot)), data, index
 
 
-def _where(unread: Array, size: int) -> Array | slice:
-    return slice(None) if unread.all() else values_of(unread, size)
+def _rows(state: ChunkState) -> Rows:
+    assert state.format.rows is not None
+    return state.format.rows
+
+
+def _where(unread: Array, rows: Rows) -> Array | slice:
+    return slice(None) if unread.all() else rows.spread(unread)
 
 
 CODERS: dict[Kind, type[Coder]] = {

@@ -88,7 +88,8 @@ class Engine:
         self.samples_of: Callable[[int], float] | None = None
         self._timer = tuner.timer if tuner else RoundTimer()
         self._notices = Notices(self.rounds, warn)
-        self._changes, self._backward_blocks = WeightChanges(self.rounds, self._notices), False
+        self._changes = WeightChanges(self.rounds, self._notices, tuned=tuner is not None)
+        self._backward_blocks = False
         if tuner:
             tuner.use(self.rounds, None)
         self.method.require_timing(self.timing)
@@ -125,7 +126,6 @@ class Engine:
         """
         with self.membership.newest():
             self._changes.notice_edit(self.replaced)
-            self._notices.note_reduction()
             actions = list(self.scheduler.actions("reduced"))
             while actions and actions[0].kind not in ROUNDS:
                 self._apply_action(actions.pop(0))
@@ -175,6 +175,7 @@ class Engine:
 
     def replaced(self) -> None:
         """Forget what belongs to the old weights, after the program has replaced them."""
+        self._changes.replaced()
         for action in self.scheduler.actions("replaced"):
             self._apply_action(action)
         if self.rounds.vectors:
@@ -348,6 +349,7 @@ class Engine:
     def _on_new_context(self, keep_state: bool) -> None:
         if not keep_state:
             self._changes.reset()
+        self._changes.forget_history()
         self._backward_blocks = False
         if self.tuner:  # Other nodes may have other links.
             self.tuner.use(self.rounds, None)

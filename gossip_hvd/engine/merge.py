@@ -71,7 +71,7 @@ class Merge:
             yield from self._take_shared_model()
         rounds.state = self._method.levelled(rounds.state)
         rounds.ctx.values.memory.save([self._slot])
-        self._changes.made_equal(or_back=True)
+        self._changes.mixed(or_back=True)
         self._changes.lead.end_merge()
         rounds.ctx.values.offload_arrays()  # An evaluation may follow, whose peak is not known.
 

@@ -1,4 +1,4 @@
-"""Observes an engine, and warns of loops that defeat its method or wire; it changes no result."""
+"""Observes an engine, and warns of loops that defeat its method; it changes no result."""
 
 from __future__ import annotations
 
@@ -6,22 +6,13 @@ import logging
 from collections import deque
 from collections.abc import Callable
 
-import numpy as np
-
 from gossip_hvd.buffer.calm import RARE
-from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.chunks import narrow_slots
-from gossip_hvd.engine.edits import VALUES, places_in, sample_of
 from gossip_hvd.engine.rounds import RoundRunner
-from gossip_hvd.methods.plan import WEIGHTS
 
 log = logging.getLogger("gossip_hvd")
 
 Warn = Callable[[str, str], None]
 """Takes a topic and a text."""
-
-FEW = 2
-"""New zeros in the sample of a tensor that may be chance."""
 
 RESTARTS, WITHIN = 5, 500
 """So many restarts within so many rounds are worth a warning."""
@@ -37,7 +28,6 @@ class Notices:
         self._rounds, self._said = rounds, set[str]()
         self._report = warn or (lambda _, text: log.warning("gossip_hvd: %s", text))
         self._restarts: deque[int] = deque(maxlen=RESTARTS)
-        self._dense: Array | None = None
         self._blocked = 0
 
     def note_restart(self) -> None:
@@ -53,29 +43,6 @@ class Notices:
                 "momentum. Apply a constraint to the whole tensor after every step, as in "
                 "optimizer.gossip.after_mixing, or use a method without such state, like "
                 "'local_sgd' or 'crossover'.",
-            )
-
-    def note_equal_weights(self) -> None:
-        """Sample the weights while all nodes have the same, which is when programs prune."""
-        ctx, method = self._rounds.ctx, self._rounds.method
-        quantized = WEIGHTS in narrow_slots(ctx.wire_dtype) and WEIGHTS in method.needs.gossiped
-        if quantized and len(ctx.cluster.nodes) > 1 and self._is_news("pruning"):
-            self._dense = self._sample()
-
-    def note_reduction(self) -> None:
-        """Warn if the program has pruned the weights since that sample."""
-        ctx, dense, self._dense = self._rounds.ctx, self._dense, None
-        if dense is None or not ctx.wire_dtype or (now := self._sample()) is None:
-            return
-        zeroed, kept = (dense != 0) & (now == 0), (dense != 0) & (now != 0)
-        ends = np.cumsum([min(field.size, VALUES) for field in ctx.layout.fields])[:-1]
-        pairs = zip(np.split(zeroed, ends), np.split(kept, ends), strict=True)
-        if any(some.sum() > FEW and others.any() for some, others in pairs):
-            self._warn(
-                "pruning",
-                f"weights have been pruned, and wire_dtype {ctx.wire_dtype!r} moves zeros by its "
-                "rounding. Apply the mask again after every step and average, as in "
-                "optimizer.gossip.after_mixing, or use wire_dtype='bfloat16', which keeps zeros.",
             )
 
     def note_round(self) -> None:
@@ -99,8 +66,3 @@ class Notices:
         if self._is_news(topic):
             self._said.add(topic)
             self._report(topic, text)
-
-    def _sample(self) -> Array | None:
-        ctx = self._rounds.ctx
-        places = [places_in(field.size) for field in ctx.layout.fields]
-        return sample_of(ctx.values.memory, ctx.layout, places)

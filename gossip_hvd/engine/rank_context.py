@@ -22,6 +22,7 @@ from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.turns import turn_grid
 from gossip_hvd.compression.codec import Codec
 from gossip_hvd.compression.relative import Distances
+from gossip_hvd.compression.rows import RowGrid
 from gossip_hvd.engine.chunks import (
     Buffers,
     ChunkFormat,
@@ -62,7 +63,7 @@ class RankContext:
         record: the last events.
         saved_chunk: bytes in memory of the largest chunk, if a resumed job had smaller ones.
         bucket: bytes up to which neighbouring fields share a chunk; 0 for the layout's grains.
-            Only for methods that can send predictions; ignored where values depend on the chunks.
+            Only for methods that can send predictions; ignored under ``nan_policy="skip"``.
         batch: the most bytes that a fast link gets in one piece; see ``job/batching.py``.
         large: bytes from which a field has chunks of its own in a mean.
         largest_in_mean: bytes in memory to which the chunks of such a field are cut.
@@ -82,6 +83,7 @@ class RankContext:
         shard: the ranges of addresses that this rank carries, in order.
         values: the payload slots and the method's own arrays.
         buffers: memory for as many flights as may be under way.
+        rows: those in which a relative codec quantizes the model.
         distances: how far apart nodes are; empty unless the wire has 8 bits or less.
     """
 
@@ -132,14 +134,14 @@ class RankContext:
         )
         stripe = self.largest_in_mean if self.interleaved else None
         counts = ranges.values()
-        elementwise = self.wire_dtype in (None, "bfloat16", "float16") and self.nan_policy != "skip"
-        bucket = self.bucket if elementwise else 0
+        bucket = 0 if self.nan_policy == "skip" else self.bucket  # It leaves out whole chunks.
         most = min(most, self.saved_chunk or most)
-        in_buckets = partial(self.layout.bucket_grid, counts, most, bucket)
+        in_grains, narrow = self.layout.segment_grid(counts, most), narrow_slots(self.wire_dtype)
+        self.rows = RowGrid(self.layout, in_grains.chunks)
+        cuts = self.rows.cuts if narrow else ()
+        in_buckets = partial(self.layout.bucket_grid, counts, most, bucket, cuts=cuts)
         self._grids = {
-            "segments": in_buckets(joins_segments=False)
-            if bucket
-            else self.layout.segment_grid(counts, most),
+            "segments": in_buckets(joins_segments=False) if bucket else in_grains,
             "parts": self.layout.part_grid(
                 len(sizes), counts, max(self.large, bucket), self.largest_in_mean, stripe
             ),
@@ -151,7 +153,7 @@ class RankContext:
 
         units = range(len(self.layout.segments))
         chunks = (chunk for unit in units for chunk in self.chunks("segments", unit))
-        self.distances = Distances(chunks, narrow_slots(self.wire_dtype))
+        self.distances = Distances(self.rows, chunks, narrow)
 
     def _owners_of(self, grid: ChunkGrid) -> dict[int, list[int]]:
         """By the size of a node, the place of the rank that carries each chunk."""
@@ -238,4 +240,4 @@ class RankContext:
 
     def on_wire(self, chunk: Chunk, rule: str, slot: str) -> ChunkFormat:
         """One slot of the chunk as it travels; exact means are never rounded on the wire."""
-        return on_wire(chunk, slot, self.wire_dtype if rule == "mix" else None)
+        return on_wire(chunk, slot, self.wire_dtype if rule == "mix" else None, self.rows)

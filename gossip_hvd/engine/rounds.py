@@ -224,9 +224,7 @@ class RoundRunner:
         """Start a flight without a chunk; ``on`` other values than the model's, if given."""
         (ctx, method), state = on or (self.ctx, self.method), state or self.state
         note = np.asarray(method.note(state, plan.number, context or Context()), np.float64)
-        # The plans of two nodes mirror each other.
-        if ctx.bucket and (len(ctx.nodes) == 2 or method.has_common_peers(plan.number)):
-            plan = ctx.with_joined_segments(plan)
+        plan = _in_buckets(plan, ctx, method)
         self.sequence += 1
         if on is None:  # Other means are no rounds of the method.
             self._unreported.add(self.sequence)
@@ -412,7 +410,8 @@ class RoundRunner:
         """Send again what the last round of a stopped job had sent; all ranks must call."""
         assert not self.flying, "drain first"
         self.ctx.values.memory.load((*self.method.writes, *self.method.reads))
-        plan, self.sequence = self.plan(self.number - 1), self.sequence + 1
+        plan = _in_buckets(self.plan(self.number - 1), self.ctx, self.method)
+        self.sequence += 1
         spec = RoundSpec(
             self.ctx, self.method, self.state, plan, self.sequence, DELAYED, snapshot.note
         )
@@ -464,6 +463,14 @@ class RoundRunner:
                 if self.number:
                     self._start_vector(vectors, key, self.number - 1)
                     self.progress.take(self.flying[-1])
+
+
+def _in_buckets(plan: Round, ctx: RankContext, method: Method) -> Round:
+    """Let the round's buckets span segments, if these have the same peers on every node."""
+    # The plans of two nodes mirror each other.
+    if ctx.bucket and (len(ctx.nodes) == 2 or method.has_common_peers(plan.number)):
+        return ctx.with_joined_segments(plan)
+    return plan
 
 
 def _until_done(flight: Flight) -> Steps:

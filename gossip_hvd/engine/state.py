@@ -13,7 +13,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, fields, is_dataclass
+from dataclasses import asdict, dataclass, fields, is_dataclass, replace
 from itertools import chain
 from typing import Any
 
@@ -32,7 +32,7 @@ from gossip_hvd.engine.checking import (
     take,
 )
 from gossip_hvd.engine.choice import AUTO, Choice
-from gossip_hvd.engine.chunks import SentSnapshot
+from gossip_hvd.engine.chunks import SentSnapshot, narrow_slots
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.stage import chunks_of
@@ -43,6 +43,10 @@ from gossip_hvd.methods.plan import Round
 from gossip_hvd.methods.sparse import Sparse
 
 VERSION = 2
+
+ROW_FORMAT = 2
+"""Of messages in 8 bits or less. Up to release 0.7.0 their rows ran across tensors, and zero was no
+point of a lattice; the values of such a round in flight are sent again in full."""
 
 REMEDY = (
     "Build the same model, optimizer and method on the same nodes, or restore with merge=True, "
@@ -136,6 +140,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
             "values": snapshot.values,
             "cells": list(snapshot.starts),
             "written": snapshot.written,
+            **({"row_format": ROW_FORMAT} if narrow_slots(ctx.wire_dtype) else {}),
         },
     }
 
@@ -425,8 +430,14 @@ def _read_snapshot(
         raise CheckpointError(f"the saved in_flight does not fit round {number - 1}.")
     sent = np.asarray(note, np.float64)
     if plain["version"] == 1:
-        return snapshot_of(entry, sent, engine.ctx, plan, first=is_first(plain))
-    return SentSnapshot(sent, _sent(entry, engine.ctx, plan), *_written(entry))
+        snapshot = snapshot_of(entry, sent, engine.ctx, plan, first=is_first(plain))
+    else:
+        snapshot = SentSnapshot(sent, _sent(entry, engine.ctx, plan), *_written(entry))
+    if narrow_slots(engine.ctx.wire_dtype):
+        row_format = take(entry, "row_format", int) if "row_format" in entry else 1
+        if row_format != ROW_FORMAT:
+            return replace(snapshot, written=np.empty(0, np.uint8))
+    return snapshot
 
 
 def _sent(entry: Mapping[str, Any], ctx: RankContext, plan: Round) -> dict[str, Bytes]:

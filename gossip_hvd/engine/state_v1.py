@@ -24,7 +24,7 @@ import numpy as np
 from gossip_hvd.buffer.layout import ChunkGrid, Layout, owner, require_aligned
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.modulo import WIDTHS
-from gossip_hvd.engine.chunks import ChunkState, SentSnapshot, cut, largest_chunk
+from gossip_hvd.engine.chunks import ChunkState, SentSnapshot, cut, largest_chunk, on_wire
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.methods.plan import Round
@@ -131,7 +131,9 @@ def _states(ctx: RankContext, round_: Round, grid: ChunkGrid) -> list[ChunkState
         for transfer in (*stage.receives, *stage.sends):
             for cell in grid.by_unit[transfer.unit]:
                 if owner(cell, ctx.layout.nbytes, ctx.ranks) == ctx.index:
-                    state = ChunkState(transfer.slot, ctx.on_wire(cell, stage.rule, transfer.slot))
+                    wire = ctx.wire_dtype if stage.rule == "mix" else None
+                    # Rows ran across tensors then.
+                    state = ChunkState(transfer.slot, on_wire(cell, transfer.slot, wire))
                     cells.setdefault(cell.index, {}).setdefault(transfer.slot, state)
     return [state for slots in cells.values() for state in slots.values()]
 

@@ -1,6 +1,7 @@
 """Keeps a method's state in step with weights that change from outside: edits, loads, broadcasts.
 
-The rule is in ``methods/contract.py``; ``edits.py`` has the heuristics by which an edit is noticed.
+The rule is in ``methods/contract.py``. ``edits.py`` has the heuristics by which an edit is noticed,
+and ``loads.py`` those for delayed and quantized rounds, which depend on earlier weights too.
 """
 
 from __future__ import annotations
@@ -10,8 +11,10 @@ from collections.abc import Callable
 
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.edits import Edits, clears_pruned, sample_of
+from gossip_hvd.engine.chunks import narrow_slots
+from gossip_hvd.engine.edits import Edits, clears_pruned, places_in, sample_of
 from gossip_hvd.engine.lead import Lead
+from gossip_hvd.engine.loads import LoadDetector, depends_on_earlier_weights
 from gossip_hvd.engine.notices import Notices
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
@@ -24,12 +27,17 @@ log = logging.getLogger("gossip_hvd")
 class WeightChanges:
     """Is told whenever the optimizer or the library changes the weights, and notices all else.
 
+    Args:
+        rounds: of the engine.
+        notices: warns of frequent restarts.
+        tuned: whether the library chooses timing and wire, so that the program cannot know them.
+
     Attributes:
         lead: of the weights over the replica; it does nothing for a method without one.
     """
 
-    def __init__(self, rounds: RoundRunner, notices: Notices) -> None:
-        self._rounds, self._notices = rounds, notices
+    def __init__(self, rounds: RoundRunner, notices: Notices, *, tuned: bool = False) -> None:
+        self._rounds, self._notices, self._tuned = rounds, notices, tuned
         self.reset()
 
     def reset(self) -> None:
@@ -40,6 +48,22 @@ class WeightChanges:
         self._overwritten: list[tuple[Chunk, Array]] = []
         self._shares_broadcast = False
         self.lead = Lead(self._values, rounds.method.needs.lead)
+        self._places: list[Array] = []
+        self.forget_history()
+
+    def forget_history(self) -> None:
+        """Recognise no load by the weights that have been seen so far."""
+        self._loads: LoadDetector | None = None
+
+    def replaced(self) -> None:
+        """Forget how far apart the nodes' old weights were; the next round travels in full.
+
+        A round that backward has begun keeps the distances with which it began.
+        """
+        ctx = self._rounds.ctx
+        ctx.distances = ctx.distances.unknown()
+        if self._loads:
+            self._loads.note_replaced()
 
     @property
     def step_factors(self) -> StepFactors | None:
@@ -74,6 +98,7 @@ class WeightChanges:
     def notice_edit(self, replaced: Callable[[], None]) -> None:
         """Call ``replaced`` if the program has edited the weights: the method must start again."""
         self.lead.cancel()
+        self._notice_load(replaced)
         if not (self.edits and (now := self._sample()) is not None):
             return
         if self.edits.undid_average(now)[0] and self.step_factors:
@@ -88,6 +113,21 @@ class WeightChanges:
         )
         self._notices.note_restart()
         replaced()
+
+    def _notice_load(self, replaced: Callable[[], None]) -> None:
+        """Keep earlier weights from affecting those that the program has loaded or pruned."""
+        if (now := self._sample_for_loads()) is None or self._loads is None:
+            return
+        rounds, found = self._rounds, self._loads.check(now)
+        if found == "load":
+            log.info(
+                "gossip_hvd: rank %d: the program has loaded weights before round %d, so the "
+                "exchange in flight is left out.",
+                *(rounds.ctx.rank, rounds.scheduler.reductions),
+            )
+            replaced()
+        elif found == "pruning" and rounds.flying and (self._tuned or rounds.ctx.wire_dtype):
+            rounds.forget()
 
     def begun(self) -> None:
         """The method's state has begun with the present weights."""
@@ -127,13 +167,10 @@ class WeightChanges:
 
     def mixed(self, *, or_back: bool = False) -> None:
         """Rounds have changed them; ``or_back`` if the program may put the old ones back."""
+        if (now := self._sample_for_loads()) is not None and self._loads:
+            self._loads.note_weights(now, or_back=or_back)
         if self.edits and (now := self._sample()) is not None:
             self.edits.mixed(now, or_back=or_back)
-
-    def made_equal(self, *, or_back: bool = False) -> None:
-        """An average or a broadcast has given all nodes the same weights."""
-        self.mixed(or_back=or_back)
-        self._notices.note_equal_weights()
 
     def before_broadcast(self, *, goes_on: bool) -> None:
         """Keep the old weights for a method whose arrays go on; a shared model needs none."""
@@ -154,7 +191,23 @@ class WeightChanges:
         elif old:
             self._values.memory.load([WEIGHTS])
             self._values.overwritten(old, rounds.method, rounds.state, rounds.number)
-        self.made_equal()
+        self.mixed()
+
+    def _sample_for_loads(self) -> Array | None:
+        """Sample the weights for a detector that exists from now on; None if none is needed."""
+        rounds, ctx, found = self._rounds, self._rounds.ctx, None
+        how = {"delayed": rounds.scheduler.delayed, "quantized": bool(narrow_slots(ctx.wire_dtype))}
+        if (
+            depends_on_earlier_weights(rounds.method, **how)
+            and ctx.layout.nbytes
+            and not rounds.alone
+        ):
+            if not self._places:  # A memory keeps its indices for the list that it was given last.
+                sizes = [field.size for field in ctx.layout.fields]
+                self._places = self._edits.places if self._edits else [*map(places_in, sizes)]
+            found = sample_of(ctx.values.memory, ctx.layout, self._places)
+        self._loads = None if found is None else self._loads or LoadDetector()
+        return found
 
     def _sample(self) -> Array | None:
         """Of the program's weights, as one row; None if no edits are looked for now."""

@@ -43,7 +43,7 @@ class RelativeToy(RelativeCodec):
     """The arithmetic of int8, in a class that the package does not know."""
 
     known = CODECS["int8"]
-    bits, margin, nbytes, key = known.bits, known.margin, known.nbytes, known.key
+    bits, margin, key = known.bits, known.margin, known.key
     encode, decode, coarsest = known.encode, known.decode, known.coarsest
 
 

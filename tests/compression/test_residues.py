@@ -62,14 +62,15 @@ def test_rows_are_read_correctly_or_known_to_be_unreadable(
     assert np.array_equal(out[right], sent[right])
     if apart <= 1 and distance > 1e-4 * scale:
         assert right.all()
-    # The largest error is half a step of the lattice plus the rounding of float32.
+    # The largest error is half a step, or a whole one at zero, plus the rounding of float32.
     step = max(distance / width.reach, np.abs(x).max() * 2.0**-20)
-    assert np.abs(sent - x).max() <= 0.51 * step + 2.0**-22 * np.abs(x).max()
+    bound = np.where(sent, 0.51, 1.01) * step + 2.0**-22 * np.abs(x).max()
+    assert (np.abs(sent - x) <= bound).all()
 
 
 @widths
 def test_the_error_has_no_preferred_sign(width: Modulo) -> None:
-    x = np.linspace(-1, 1, ROW).astype(np.float32)
+    x = (np.linspace(0.02, 1, ROW) * np.resize([1, -1], ROW)).astype(np.float32)  # not near zero
     errors = [written(width, x, np.full(1, 0.1), i / 256)[1].astype(float) - x for i in range(256)]
     step = 0.1 / width.reach
     assert np.abs(np.mean(errors, axis=0)).max() < step / 200
@@ -133,9 +134,9 @@ def test_compiled_loops_give_the_bits_of_numpy(
 
 
 GOLDEN = {
-    "int8": "aad200625020d4bb",
-    "int6": "30e5fed0e54de091",
-    "int4": "aac97e324c00b18e",
+    "int8": "40c77c6309ac357d",
+    "int6": "65f920c8a4499cce",
+    "int4": "5676c0abbc7714e8",
 }
 
 

@@ -1,4 +1,4 @@
-"""Every method, timing and wire gives the bits, and sends the bytes, that it did at 0f77ad4."""
+"""Every method, timing and wire gives the bits, and sends the bytes, that have been recorded."""
 
 from __future__ import annotations
 

@@ -186,6 +186,7 @@ def measure(shrink, node_size, times, option):
                 await_flights(gossip)
                 with modes():  # The first sample copies its indices to the GPU.
                     gossip.engine.edited  # noqa: B018
+                    gossip.engine._changes._sample_for_loads()
                 counts.clear()
                 counting_now.set()
             with modes() if counting_now.is_set() else nullcontext():

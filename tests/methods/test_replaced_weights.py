@@ -148,26 +148,6 @@ def test_pruned_weights_stay_zero(name: str, timing: str, how: str) -> None:
     assert after[:, mask].all()
 
 
-@pytest.mark.parametrize("wire", [None, "bfloat16", "int8"])
-@pytest.mark.parametrize("edit", ["prunes", "clears", "nothing"])
-def test_pruning_on_a_wire_that_moves_zeros_is_named_once(
-    wire: Any, edit: str, caplog: Any
-) -> None:
-    sim = Simulation.of_vector(3, ROWS["crossover"].method, SIZE, wire_dtype=wire)
-    sim.fill(draw(1, NODES))
-    mask = {"prunes": draw(2) > 0, "clears": np.zeros(SIZE, bool)}.get(edit, np.ones(SIZE, bool))
-    for _ in range(2):
-        sim.step()
-        sim.average()
-        sim.fill(sim.nodes() * mask)
-        for _ in range(3):
-            sim.step(lambda node, x: np.add(x, (node**2 * mask).astype(x.dtype), out=x))
-    # A tensor that is cleared as a whole is initialized again, not pruned.
-    moved = edit == "prunes" and bool(sim.nodes()[:, ~mask].any())
-    assert ["pruned" in record.message for record in caplog.records] == [True] * moved
-    assert moved == (wire == "int8" and edit == "prunes")
-
-
 @pytest.mark.parametrize(("name", "timing"), ANCHORED)
 def test_one_pruned_weight_stays_zero_and_the_others_keep_their_momentum(
     name: str, timing: str

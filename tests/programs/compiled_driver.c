@@ -16,6 +16,7 @@ int gossip_blend_scattered(long, const long *, float *const *, float, float, int
                            const float *);
 int gossip_difference(long, float, const float *, const float *, float *);
 int gossip_add_difference(long, float, const float *, const float *, const float *, float *);
+int gossip_add_scattered(long, const long *, float *const *, float, const float *, const float *);
 int gossip_add_twice(long, const float *, float *, float *);
 int gossip_finite(long, const float *);
 int gossip_unsent(long, const float *, const float *, const float *, float *);
@@ -28,10 +29,10 @@ void gossip_sgd(BUCKET, float, float, float, float, float, float);
 void gossip_variance(BUCKET, float, float, float, float, float, float);
 void gossip_adam(BUCKET, float, float, float, float, float, float, float);
 void gossip_squares(long, const float *const *, const long *, double *);
-void gossip_write(const float *, long, int, float, const uint32_t *, const float *, float, void *,
-                  uint8_t *, float *);
-void gossip_read(const void *, const uint8_t *, const float *, long, int, float, const uint32_t *,
-                 float *, float *);
+void gossip_write(const float *, const int32_t *, long, int, float, const uint32_t *, const float *,
+                  float, void *, uint8_t *, float *);
+void gossip_read(const void *, const uint8_t *, const float *, const int32_t *, long, int, float,
+                 const uint32_t *, float *, float *);
 void gossip_scale(const float *, uint8_t *, long, int, int, uint32_t);
 void gossip_unscale(float *, const uint8_t *, long, int, int);
 void gossip_rotate(const float *, uint8_t *, const int64_t *, long, int, const float *,
@@ -76,6 +77,8 @@ static void mix(void) {
     const long places[] = {100, 3, 0, 500, 0, 112};
     float *tensors[] = {out, out + 200};
     floats("scattered", gossip_blend_scattered(2, places, tensors, 0.3f, 0.7f, 0, s, r), out, N);
+    floats("add_scattered", gossip_add_scattered(2, places, tensors, 0.3f, s, r), out, N);
+    floats("add_scattered", gossip_add_scattered(2, places, tensors, 1, NULL, r), out, N);
     floats("difference", gossip_difference(N, 0.3f, r, s, out), out, N);
     floats("add_difference", gossip_add_difference(N, 0.3f, x, r, s, out), out, N);
     floats("add_twice", gossip_add_twice(N, r, out, copy), copy, N);
@@ -118,11 +121,12 @@ static void optimizers(void) {
 static void residues(int bits, float size) {
     float distances[4] = {size / 32, size / 32, size / 4096, size / 32}, near[N];
     float reach = (float)(1 << (bits - 1)) - 2.5f;
+    const int32_t sizes[4] = {512, 48, 512, 512};
     uint32_t heads[8];
-    gossip_write(r, N, bits, 0.3f, factors, distances, reach, heads, message, near);
-    gossip_write(x, N, bits, 0.3f, factors, distances, reach, heads, message, out);
+    gossip_write(r, sizes, 4, bits, 0.3f, factors, distances, reach, heads, message, near);
+    gossip_write(x, sizes, 4, bits, 0.3f, factors, distances, reach, heads, message, out);
     floats("write", bits, out, N);
-    gossip_read(heads, message, near, N, bits, 0.3f, factors, distances, out);
+    gossip_read(heads, message, near, sizes, 4, bits, 0.3f, factors, distances, out);
     floats("read", bits, out, N);
     floats("distances", bits, distances, 4);
     /* Nobody reads a row with a value that is not finite. */

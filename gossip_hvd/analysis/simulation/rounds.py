@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from itertools import compress
 from typing import TypeVar
 
@@ -23,8 +24,10 @@ from gossip_hvd.analysis.simulation.wire import Rounding
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.turns import turn_grid
 from gossip_hvd.engine.backward import gossips_early, interleaves, pipelined_chunk, why_it_blocks
-from gossip_hvd.engine.edits import Edits, clears_pruned
+from gossip_hvd.engine.chunks import narrow_slots
+from gossip_hvd.engine.edits import Edits, clears_pruned, places_in
 from gossip_hvd.engine.lead import Lead
+from gossip_hvd.engine.loads import LoadDetector, depends_on_earlier_weights
 from gossip_hvd.engine.scheduler import Action, Event, Scheduler
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Context, Method, State, StepFactors
@@ -96,7 +99,7 @@ class VectorRounds:
         self._segments = layout.segment_grid(ranges)
         stripe = pipelined_chunk(layout) if interleaves(method) else None
         self._parts = layout.part_grid(nodes, ranges, stripe=stripe)
-        self._rounding = Rounding(wire_dtype, self._segments.chunks, nodes, seed)
+        self._rounding = Rounding(wire_dtype, layout, self._segments.chunks, nodes, seed)
         self.shares = cluster.shares
         self._together, self._ranks = Together(method), np.array(cluster.node_sizes)
         late = method.reduces_late(timing)
@@ -104,6 +107,11 @@ class VectorRounds:
         self._means = FlatMeans(cluster, reducer, clock, stripe) if reducer else None
         edits = Edits.of(method, layout, nodes, reducer=reducer is not None)
         self._edits = edits if nodes > 1 else None
+        how = {"delayed": self.scheduler.delayed, "quantized": bool(narrow_slots(wire_dtype))}
+        watches = nodes > 1 and depends_on_earlier_weights(method, **how)
+        self._loads = [LoadDetector() for _ in range(nodes if watches else 0)]
+        self._is_rounded = wire_dtype is not None
+        self._loaded_in_backward = np.zeros(nodes, bool)
         self._starts = np.array(layout.offsets) // table.dtype.itemsize
         self._restarts, self._unpruned = np.zeros(nodes, bool), np.zeros(nodes, bool)
         self._ignored: dict[Flying, Array] = {}
@@ -242,6 +250,12 @@ class VectorRounds:
         """These nodes start again from their weights."""
         self._leave_out(nodes)
         self._restarts |= nodes
+        for detector in compress(self._loads, nodes):
+            detector.note_replaced()
+        if self.predictor and gossips_early(self.method, self._plan(0)):
+            self._loaded_in_backward |= nodes
+        else:
+            self._forget_distances(nodes)
         if self._means:
             self._means.reducer.replaced()
         if self.scheduler.pending:
@@ -253,14 +267,44 @@ class VectorRounds:
         pairs = zip(self.states, nodes, strict=True)
         self.states = shared(self.method.levelled(s) if chosen else s for s, chosen in pairs)
 
+    def _forget_distances(self, nodes: Array) -> None:
+        for distances in self._rounding.distances(np.flatnonzero(nodes)):
+            distances[...] = np.inf
+
+    @contextmanager
+    def _unchanged(self, nodes: Array) -> Iterator[None]:
+        """Give these nodes back what they have now, since they leave an exchange out."""
+        out = np.flatnonzero(nodes)
+        every = (*self.table.slots.values(), *self.table.arrays.values())
+        kept, states = [(array, array[out]) for array in every], self.states
+        known = [(array, array.copy()) for array in self._rounding.distances(out)]
+        yield
+        for array, rows in kept:
+            array[out] = rows
+        for array, distances in known:
+            array[...] = distances
+        for node in () if self.method.needs.shared else out:
+            self.states[node] = states[node]
+
+    @cached_property
+    def _sampled_columns(self) -> Array:
+        fields = zip(self._starts, self.table.layout.fields, strict=True)
+        return np.concatenate([start + places_in(field.size) for start, field in fields])
+
     def _sample(self) -> Array:
-        assert self._edits is not None
-        places = zip(self._starts, self._edits.places, strict=True)
-        columns = np.concatenate([start + some for start, some in places])
         with np.errstate(over="ignore"):
-            return self.table[WEIGHTS][:, columns].astype(np.float32)
+            return self.table[WEIGHTS].take(self._sampled_columns, axis=1).astype(np.float32)
+
+    def _notice_loads(self) -> None:
+        found = [one.check(now) for one, now in zip(self._loads, self._sample(), strict=True)]
+        if "load" in found:
+            self._replace(np.array([one == "load" for one in found]))
+        if "pruning" in found and self._flying and self._is_rounded:
+            self._leave_out(np.array([one == "pruning" for one in found]))
 
     def _notice_edit(self) -> None:
+        if self._loads:
+            self._notice_loads()
         if self._edits:
             undone = self._edits.undid_average(now := self._sample())
             for lead in compress(self._leads, undone):
@@ -269,6 +313,8 @@ class VectorRounds:
                 self._replace(found)
 
     def _note_mixing(self, *, or_back: bool = False) -> None:
+        for detector, now in zip(self._loads, self._sample() if self._loads else (), strict=True):
+            detector.note_weights(now, or_back=or_back)
         if self._edits:
             self._edits.mixed(self._sample(), or_back=or_back)
 
@@ -315,7 +361,10 @@ class VectorRounds:
             plans = [first, *map(self._plan, range(1, len(self.states)))]
             self._prune(plans)
             turn, predicted = self._with_predictions(self._new_turn(method, contexts), plans)
-            flight = VectorFlight(turn, plans, self._segments, late=late)
+            loaded, self._loaded_in_backward = self._loaded_in_backward, np.zeros(len(plans), bool)
+            with self._unchanged(loaded):  # They had begun the round when they noticed the load.
+                flight = VectorFlight(turn, plans, self._segments, late=late)
+            self._forget_distances(loaded)
             self._sent(flight, late=late, early=predicted)
             self._flying.append(flight) if late else self._finish(flight)
         self.scheduler = self.scheduler.after(action)
@@ -363,18 +412,11 @@ class VectorRounds:
         for flight in tuple(flights):
             self._flying.remove(flight)
             self._prune(flight.plans)
-            # Nodes that leave the exchange out get back what they have now.
-            out = np.flatnonzero(self._ignored.pop(flight, False))
-            every = (*self.table.slots.values(), *self.table.arrays.values())
-            kept, states = [(array, array[out]) for array in every], self.states
-            flight.merge()
-            if self.clock is not None and self.scheduler.delayed:
-                self.clock.merged(flight.turn.number)
-            self._finish(flight)
-            for array, rows in kept:
-                array[out] = rows
-            for node in () if self.method.needs.shared else out:
-                self.states[node] = states[node]
+            with self._unchanged(self._ignored.pop(flight, np.zeros(0, bool))):
+                flight.merge()
+                if self.clock is not None and self.scheduler.delayed:
+                    self.clock.merged(flight.turn.number)
+                self._finish(flight)
 
     def _finish(self, done: Flying | Mean) -> None:
         """Pass the notes to the method."""

@@ -7,18 +7,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Chunk
+from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.numpy_compat import cast_into
 from gossip_hvd.compression.codec import Side, key_of
-from gossip_hvd.compression.relative import (
-    Distances,
-    RelativeCodec,
-    completed,
-    raise_to,
-    rows_of,
-    values_of,
-)
+from gossip_hvd.compression.relative import Distances, RelativeCodec, completed, raise_to
+from gossip_hvd.compression.rows import RowGrid
 from gossip_hvd.engine.applying import too_large
 from gossip_hvd.engine.chunks import ChunkFormat, narrow_slots, on_wire, wire_dtypes
 from gossip_hvd.errors import unknown
@@ -48,6 +42,7 @@ class Rounding:
 
     Args:
         wire_dtype: to which dtype values are rounded; None for not at all.
+        layout: of the model.
         cells: of the segments.
         nodes: how many.
         seed: of the job.
@@ -57,17 +52,23 @@ class Rounding:
     """
 
     def __init__(
-        self, wire_dtype: str | None, cells: Sequence[Chunk], nodes: int, seed: int
+        self, wire_dtype: str | None, layout: Layout, cells: Sequence[Chunk], nodes: int, seed: int
     ) -> None:
         if wire_dtype is not None and wire_dtype not in wire_dtypes():
             raise unknown("wire_dtype", wire_dtype, wire_dtypes())
         self._dtype, self._seed = wire_dtype, seed
         slots = narrow_slots(wire_dtype)
-        self._known = [Distances(cells, slots) for _ in range(nodes if slots else 0)]
+        self._rows = RowGrid(layout, cells)
+        unknown_distances = Distances(self._rows, cells, slots)
+        self._known = [unknown_distances.unknown() for _ in range(nodes if slots else 0)]
+
+    def distances(self, nodes: Array) -> list[Array]:
+        """Return the arrays in which these nodes keep how far their peers are."""
+        return [self._known[node].rows for node in nodes if self._known]
 
     def cell(self, place: Chunk, slot: str, *, mixes: bool) -> ChunkFormat:
         """One slot of the cell as it travels; only mixing may be rounded."""
-        return on_wire(place, slot, self._dtype if mixes else None)
+        return on_wire(place, slot, self._dtype if mixes else None, self._rows)
 
     def rounded(self, values: Array, cell: ChunkFormat) -> Array:
         """A copy of values, in the dtype in which the peers get them."""
@@ -108,24 +109,24 @@ class Rounding:
                 key = key_of(self._seed, number, node)
                 values[node] = codec.quantized(values[node], key, cell.place.start)
             return found, more
-        key = codec.key(self._seed, number, cell.place.index)
+        key, rows = codec.key(self._seed, number), self._rows.of(cell.place)
         messages = {node: np.empty(cell.nbytes, np.uint8) for node in sources}
         for node, message in messages.items():
             own, known = values[node], self._known[node].of(slot, cell.place)
-            codec.encode(own, message, Side(key, 0, own, known))
+            codec.encode(own, message, Side(key, 0, own, known, rows=rows))
         for node, peers in sources.items():
             seen = (messages[one] for one in (node, *peers))
-            steps = codec.coarsest(seen, cell.size) if slot == VARIANCE else None
+            steps = codec.coarsest(seen, rows) if slot == VARIANCE else None
             found[node] = Read([], codec.margin, steps)
             for peer in peers:
-                distances = np.empty(rows_of(cell.size), np.float32)
-                codec.measure(messages[peer], Side(key, 0, values[node], distances))
+                distances = np.empty(rows.count, np.float32)
+                codec.measure(messages[peer], Side(key, 0, values[node], distances, rows=rows))
                 unread = np.isinf(distances)
                 if unread.any():
-                    distances = completed(distances, values[peer], values[node])
-                    more[peer] += 4 * np.count_nonzero(values_of(unread, cell.size))
+                    distances = completed(distances, values[peer], values[node], rows)
+                    more[peer] += 4 * int(rows.sizes[unread].sum())
                 found[node].distances.append(distances)
-            more[node] += len(peers) * -(-rows_of(cell.size) // 8)
+            more[node] += len(peers) * -(-rows.count // 8)
         return found, more
 
     def learn(self, slot: str, cell: Chunk, found: Found, mixed: Array) -> None:
@@ -134,4 +135,4 @@ class Rounding:
             if distances:
                 self._known[node].learn(slot, cell, distances, margin)
             if steps is not None:
-                raise_to(mixed[node], steps)
+                raise_to(mixed[node], steps, self._rows.of(cell))

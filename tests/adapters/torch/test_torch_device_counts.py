@@ -73,14 +73,14 @@ def check_cases(cases: list[str], output: str, size: int) -> None:
 
 
 def check_copies(rank: Counter, option: str, shard: float) -> None:
+    sample = 4 * 256 * 148  # Its 256 values of each tensor do not shrink with the model.
     if option == "sparse":
-        # Three samples of 256 values of each tensor do not shrink with the model.
-        samples = 3 * 4 * 256 * 148
-        assert 0 < rank["down"] <= samples + 0.02 * shard, rank
+        assert 0 < rank["down"] <= 3 * sample + 0.02 * shard, rank
         assert 0 < rank["up"] <= 0.1 * shard, rank
         return
-    for way, shards in zip(("down", "up"), COPIED[option], strict=True):
-        assert 0 < rank[way] <= 1.01 * shards * shard, rank
+    down, up = (1.01 * shards * shard for shards in COPIED[option])
+    assert 0 < rank["down"] <= down + 2 * sample * option.startswith("int"), rank
+    assert 0 < rank["up"] <= up, rank
 
 
 def check_node(rank: Counter, option: str) -> None:
