@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import horovod.torch as horovod
-import numpy as np
 import torch
 
 from gossip_hvd.adapter.checks.checks import Checks
@@ -21,10 +20,15 @@ from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.profiler import connect_profiler
 from gossip_hvd.torch.horovod_api.keras_average import PendingAverage, native
 from gossip_hvd.torch.horovod_api.keras_overlap import HookOverlap
+from gossip_hvd.torch.horovod_api.keras_transfers import HostTransfers, Pair
 
 
 class KerasMemory(TorchMemory):
-    """A ``TorchMemory`` whose gradients are set by ``give``, not read from the parameters."""
+    """A ``TorchMemory`` whose gradients are set by ``give``, not read from the parameters.
+
+    Attributes:
+        transfers: copies all staged tensors of a ``load`` or ``save`` with one wait for the GPU.
+    """
 
     def __init__(self, layout: Layout, variables: Mapping[str, Sequence[Any]]) -> None:
         parameters = [native(v) for v in variables[WEIGHTS]]
@@ -39,7 +43,30 @@ class KerasMemory(TorchMemory):
             return state.get((slot, id(parameter)))
 
         self._gradients: dict[int, torch.Tensor] = {}
+        self.transfers = HostTransfers(parameters)
+        self._copies: list[Pair] = []
         super().__init__(layout, parameters, variables, history)
+
+    def load(self, slots: Iterable[str]) -> None:
+        """See ``TorchMemory.load``."""
+        try:
+            super().load(slots)
+        finally:
+            self._finish_copies()
+
+    def save(self, slots: Iterable[str]) -> None:
+        """See ``TorchMemory.save``."""
+        try:
+            super().save(slots)
+        finally:
+            self._finish_copies()
+
+    def _copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
+        self._copies.append((target, source))
+
+    def _finish_copies(self) -> None:
+        copies, self._copies = self._copies, []
+        self.transfers.copy(copies)
 
     def give(self, gradients: Mapping[int, torch.Tensor]) -> None:
         """Set the gradients of this step, by position in the layout."""
@@ -117,9 +144,10 @@ class Torch:
         how: NodeAverage,
     ) -> HookOverlap:
         """What sends these variables during backward; they are in the layout's order."""
-        flat = np.zeros(model.engine.layout.nbytes, np.uint8)
+        assert isinstance(memory, KerasMemory)
+        flat = memory.transfers.host_zeros(model.engine.layout.nbytes)
         source = BucketSource(model, checks, dict.fromkeys(model.slots, flat))
-        return HookOverlap(source, self, memory, variables, how)
+        return HookOverlap(source, self, memory, memory.transfers, variables, how)
 
     def read_again(self, memory: Memory) -> None:
         """Do nothing: the action works on the variables themselves."""

@@ -26,6 +26,7 @@ from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.profiling import PREDICT, in_range
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.horovod_api.keras_average import PendingAverage, native
+from gossip_hvd.torch.horovod_api.keras_transfers import HostTransfers, are_equal
 
 UNEXPECTED = "your loop does not call optimizer.scale_loss(loss) before loss.backward()"
 CHANGED = (
@@ -59,10 +60,12 @@ class HookOverlap:
         source: BucketSource,
         framework: Framework,
         memory: Memory,
+        transfers: HostTransfers,
         variables: Sequence[Any],
         how: NodeAverage,
     ) -> None:
         self.source, self._framework, self._memory = source, framework, memory
+        self._transfers = transfers
         self._variables, self._parameters = variables, [*map(native, variables)]
         self._bucket_of = {i: number for number, one in enumerate(source.buckets) for i in one}
         self._hooks: dict[int, compat.Hook] = {}
@@ -129,11 +132,12 @@ class HookOverlap:
             values = in_range(PREDICT)(rule.predict)(
                 values, [self._variables[i] for i in bucket.fields]
             )
-        flat = torch.from_numpy(source.flat)
+        flat, copies = torch.from_numpy(source.flat), []
         for i, tensor in zip(bucket.fields, values, strict=True):
             start, parameter = source.layout.offsets[i], self._parameters[i]
             host = flat[start : start + source.layout.fields[i].nbytes].view(parameter.dtype)
-            host.view(parameter.shape).copy_(tensor)
+            copies.append((host.view(parameter.shape), tensor))
+        self._transfers.copy(copies)
         # The layout has the elements of other tensors in another order; they leave after the step.
         source.send([i for i in bucket.fields if self._parameters[i].is_contiguous()])
 
@@ -192,7 +196,13 @@ class HookOverlap:
             return False
         if self._inputs != self._inputs_of_update(rule, how):
             return False
-        return all(_is_same(seen[i], gradient) for i, gradient in gradients.items())
+        if not all(isinstance(gradient, torch.Tensor) for gradient in gradients.values()):
+            return False
+        # Values are compared, since a change through ``.data`` leaves a tensor's version as it is.
+        return all(
+            are_equal([(seen[i], gradients[i].to_dense()) for i in bucket.fields])
+            for bucket in self._buckets
+        )
 
     def _inputs_of_update(self, rule: UpdateRule, how: NodeAverage) -> object:
         weight = how.weight * (how.changing() if how.changing else 1.0)
@@ -209,14 +219,6 @@ class HookOverlap:
         """End backward, and call the action."""
         self.source.end(self._blocked_by)
         return self._framework.run(self._memory, [self.source.slot], action, numbers, gradients)
-
-
-def _is_same(seen: torch.Tensor, given: Any) -> bool:
-    """Compare values: a change through ``.data`` leaves a tensor's version as it is."""
-    if not isinstance(given, torch.Tensor) or given.dtype != seen.dtype:
-        return False
-    dense = given.to_dense()
-    return torch.equal(seen, dense) or torch.allclose(seen, dense, 0, 0, equal_nan=True)
 
 
 def _call_hook(overlap: Callable[[], HookOverlap | None], index: int, _: torch.Tensor) -> None:

@@ -275,7 +275,7 @@ class TorchMemory(FieldMemory):
         if tensor is None:
             values.zero_()
         else:
-            values.copy_(tensor.to_dense() if tensor.is_sparse else tensor)
+            self._copy(values, tensor.to_dense() if tensor.is_sparse else tensor)
         return values
 
     def _unstage(self, slot: str, parameter: torch.Tensor, values: torch.Tensor) -> None:
@@ -285,7 +285,11 @@ class TorchMemory(FieldMemory):
         if target.is_sparse:  # a gradient: no optimizer keeps sparse history
             parameter.grad = values.to_sparse(target.sparse_dim()).to(target.device)
         else:
-            (target.data if slot == WEIGHTS else target).copy_(values)
+            self._copy(target.data if slot == WEIGHTS else target, values)
+
+    def _copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
+        """Copy to or from a staged tensor, by the end of this ``load`` or ``save``."""
+        target.copy_(source)
 
     def _tensor(self, slot: str, parameter: torch.Tensor) -> torch.Tensor | None:
         tensor = self.find(slot, parameter)
