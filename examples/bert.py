@@ -10,12 +10,15 @@ command continues a run that was stopped. README.md beside this file has the set
 from __future__ import annotations
 
 import argparse
-import time
 from pathlib import Path
 
+import corpus
+import devices
 import numpy as np
+import presets
 import torch
-from presets import folder_of, method_options, positive
+from presets import positive
+from progress import InputMeter, Progress, throughput
 from transformers import AutoTokenizer, BertConfig, BertForPreTraining
 
 import gossip_hvd.torch as hvd  # was: import horovod.torch as hvd
@@ -50,6 +53,7 @@ def options() -> argparse.Namespace:
     add("text", type=Path, help="a file in UTF-8; its last 5 %% are the test")
     add("--small", action="store_true", help="a tiny model and run on bytes, for two cores")
     add("--method", default="gossip_pga", help="gossip_aga; or allreduce, gossip or local_sgd")
+    presets.add_recipe_and_seed(parser)
     add("--group-size", type=positive, help="ranks that average their gradients (a machine's)")
     add("--period", type=positive, help="steps between exact averages (6; at first 4 for AGA)")
     add("--steps", type=positive, default=250_000, help="the schedule follows them")
@@ -58,27 +62,31 @@ def options() -> argparse.Namespace:
     add("--context", type=positive, default=128, help="tokens in a row")
     add("--rate", type=float, default=1.25e-3, help="the highest learning rate")
     add("--output", type=Path, help="for checkpoints and the model (a folder in runs/)")
+    if parser.parse_args().recipe:
+        parser.set_defaults(method=None)
     if parser.parse_args().small:
         parser.set_defaults(steps=100, save_every=25, batch=8, context=32, rate=0.02)
     args = parser.parse_args()
     if not args.text.is_file():
         parser.error(f"{args.text} is not a file")
-    args.output = args.output or folder_of("bert", parser, args)
+    args.output = args.output or presets.folder_of("bert", parser, args)
     return args
 
 
 def own_tokens(text: Path, small: bool) -> torch.Tensor:
     """Return the tokens of this rank's stretch of the file."""
-    size = text.stat().st_size // hvd.size()
-    data = np.fromfile(text, np.uint8, size, offset=size * hvd.rank())
-    if small:
-        return torch.from_numpy(data).short() + MASK + 1
+    pieces = corpus.pieces(text, hvd.rank(), hvd.size())
+    if small:  # It learns bytes, so any encoding of single bytes will do.
+        data = b"".join(piece.data for piece in pieces).replace(b"\r\n", b"\n")
+        return torch.from_numpy(np.frombuffer(data, np.uint8).astype(np.int16)) + MASK + 1
     tokenizer = AutoTokenizer.from_pretrained("google-bert/bert-base-uncased")  # also BERT-Large's
-    parts = (
-        one.tobytes().decode(errors="ignore") for one in np.array_split(data, 1 + (size >> 20))
-    )
-    tokens = (tokenizer.encode(one, add_special_tokens=False, verbose=False) for one in parts)
-    return torch.cat([torch.tensor(one, dtype=torch.int16) for one in tokens])
+    count = corpus.count_pieces(text, hvd.size())
+    parts = []
+    for piece in Progress("tokenizing, megabyte", count, hvd.rank() == 0).over(pieces):
+        tokens = tokenizer.encode(piece.text(), add_special_tokens=False, verbose=False)
+        parts.append(torch.tensor(tokens, dtype=torch.int16))
+        hvd.barrier()  # A fast rank's one wait for all others could end in a stall timeout.
+    return torch.cat(parts)
 
 
 def batch_of(tokens: torch.Tensor, args: argparse.Namespace, model: BertForPreTraining) -> dict:
@@ -95,16 +103,22 @@ def batch_of(tokens: torch.Tensor, args: argparse.Namespace, model: BertForPreTr
     inputs = torch.where(draw < 0.135, torch.randint_like(inputs, model.config.vocab_size), inputs)
     batch = {"input_ids": inputs.masked_fill(draw < 0.12, MASK), "token_type_ids": is_second}
     batch |= {"labels": labels, "next_sentence_label": is_unrelated}
-    return {name: values.to(model.device, torch.long) for name, values in batch.items()}
+    return {name: uploaded(values.long(), model.device) for name, values in batch.items()}
+
+
+def uploaded(values: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Copy a tensor to a GPU through pinned memory, so that the host does not wait."""
+    return values.pin_memory().to(device, non_blocking=True) if device.type == "cuda" else values
 
 
 def main() -> None:
     args = options()
     hvd.init(node_size=args.group_size)
-    torch.manual_seed(hvd.rank())
-    if has_gpu := torch.cuda.is_available():
-        torch.cuda.set_device(hvd.local_rank())
-    in_16_bits = has_gpu and torch.cuda.get_device_capability() >= (8, 0)
+    torch.manual_seed(presets.seed_of_rank(args.seed, hvd.rank()))
+    device = devices.torch_device(hvd.local_rank())
+    in_16_bits = device.type == "cuda" and torch.cuda.get_device_capability() >= (8, 0)
+    if hvd.rank() == 0:
+        presets.note_two_nodes(args, hvd.nodes())
     tokens = own_tokens(args.text, args.small)
     train, test = tokens.tensor_split([len(tokens) * 19 // 20])
     if len(test) < args.context:
@@ -112,9 +126,9 @@ def main() -> None:
 
     sizes = SMALL if args.small else LARGE
     model = BertForPreTraining(BertConfig(**sizes, intermediate_size=4 * sizes["hidden_size"]))
-    model.to("cuda" if has_gpu else "cpu")
+    model.to(device)
     warm_up = max(1, args.steps // 80)
-    gossip = {**method_options(args.method, args.period, warm_up), "weight_copies": ()}
+    gossip = {**presets.gossip_options(args, warm_up), "weight_copies": ()}
     optimizer = LAMB(model.parameters(), {"lr": args.rate})
     optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **gossip)
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
@@ -123,21 +137,26 @@ def main() -> None:
     if found and hvd.rank() == 0:
         print(f"Resuming {args.output} after {done['step']} steps.", flush=True)
 
-    began = time.monotonic() - done["seconds"]
-    for step in range(done["step"] + 1, args.steps + 1):
+    steps, meter = range(done["step"] + 1, args.steps + 1), InputMeter(args.batch)
+    batches = meter.timed(batch_of(train, args, model) for _ in steps)
+    for step in Progress("this run's step", len(steps), hvd.rank() == 0).over(steps):
         factor = min(step / warm_up, 1 - (step - 1) / args.steps)
         optimizer.param_groups[0]["lr"] = args.rate * factor
         optimizer.zero_grad()
         with torch.autocast(model.device.type, torch.bfloat16, enabled=in_16_bits):
-            loss = model(**batch_of(train, args, model)).loss
+            loss = model(**next(batches)).loss
         optimizer.gossip.report_loss(loss)  # Gossip-AGA adapts its period to it.
         loss.backward()
         optimizer.step()
         if step % args.save_every == 0 or step == args.steps:
-            done = {"step": step, "seconds": time.monotonic() - began}
+            last_loss = loss.item()  # This waits for the GPU, so the reading has all of its work.
+            reading = meter.reading()
+            meter.restart()
+            done = {"step": step, "seconds": done["seconds"] + reading.seconds}
+            speed = throughput(hvd.allgather_object(reading), "rows")
             hvd.save_checkpoint(args.output, model=model, optimizer=optimizer, extra=done)
             if hvd.rank() == 0:
-                print(f"step {step}: loss {loss.item():.3f}", flush=True)
+                print(f"step {step}: loss {last_loss:.3f}, {speed}", flush=True)
 
     hvd.average_parameters(model.eval())
     with torch.no_grad():
@@ -146,10 +165,10 @@ def main() -> None:
     if hvd.rank() == 0:
         model.save_pretrained(args.output / "merged")
         print(f"The merged model, test loss {merged:.3f}, is in {args.output / 'merged'}.")
-        print(f"Training by {args.method} took {seconds:.0f} s ({seconds / 3600:.2f} h).")
+        presets.print_time(args, seconds)
         print(
             "For BERT-Large on 8 × 8 GPUs, the authors report a final loss of 1.77 after 30.4 h "
-            "(all-reduce: 1.75 after 59.02 h)."
+            f"(all-reduce: 1.75 after 59.02 h); {presets.PGA_OR_AGA}."
         )
     hvd.shutdown()
 

@@ -15,6 +15,8 @@ import argparse
 import math
 from pathlib import Path
 
+import corpus
+import devices
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingArguments
 
@@ -41,6 +43,7 @@ def main() -> None:
     args = options().parse_args()
     if not args.text.is_file():
         options().error(f"{args.text} is not a file")
+    text = corpus.read_text(args.text)
     hvd.init()
     init_process_group()
     settings = TrainingArguments(
@@ -55,11 +58,12 @@ def main() -> None:
         disable_tqdm=True,  # a launcher prints lines; it cannot redraw a bar
         use_cpu=not torch.cuda.is_available(),
     )
+    devices.announce_torch(settings.device, settings.local_process_index)
     with settings.main_process_first():  # one download for each host
         tokenizer = AutoTokenizer.from_pretrained(args.model)
         model = AutoModelForCausalLM.from_pretrained(args.model)
 
-    tokens = tokenizer(args.text.read_text(encoding="utf-8"), verbose=False).input_ids
+    tokens = tokenizer(text, verbose=False).input_ids
     if len(tokens) < 2 * args.context:
         options().error(f"{args.text} has {len(tokens)} tokens, fewer than twice --context")
     rows = torch.tensor(tokens).unfold(0, args.context, args.context)

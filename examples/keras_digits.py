@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import devices
 import keras
 import numpy as np
 import report
@@ -135,6 +136,7 @@ def train(args: Any, seed: int) -> tuple[str, dict]:
 def main() -> None:
     args = report.options(__doc__.partition("\n")[0], epochs=10, curve=True).parse_args()
     hvd.init(horovod_scope=args.scope, node_size=args.node_size)
+    devices.choose_for_keras(hvd.local_rank())
     runs = [train(args, seed) for seed in args.seed]
     report.finish(args, runs[0][0], [run for _, run in runs])
     hvd.shutdown()

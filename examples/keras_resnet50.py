@@ -7,52 +7,23 @@ horovodrun -np 2 python examples/keras_resnet50.py --paper crossover --small
 from __future__ import annotations
 
 import argparse
-import time
 from pathlib import Path
 from typing import Any
 
+import devices
 import keras
 import numpy as np
 import presets
 import tensorflow as tf
-from images import Images, train_and_test
+from images import OFFSET, SCALE, Images, train_and_test
 from keras import layers
+from keras_input import TrainingInput, each_once
 from keras_lars import LARS
+from progress import InputMeter, Progress, throughput
 
 import gossip_hvd.keras as hvd  # was: import horovod.tensorflow.keras as hvd
-from gossip_hvd.tensorflow.keras.shuffle import RingShuffledDataset
 
 BATCHES_FOR_BATCH_NORM = 50
-
-
-class Batches(keras.utils.PyDataset):
-    """So many of this rank's batches, from the files or from a ring of all ranks' memory."""
-
-    def __init__(self, images: Images, size: int, count: int, workers: int, ring: bool) -> None:
-        super().__init__(workers=1 if ring else workers)
-        self.images, self.size, self.count, self.ring = images, size, count, None
-        self.shuffle(0)
-        if ring:
-            self.ring = RingShuffledDataset(*images.shard(hvd.rank(), hvd.size()), batch_size=size)
-            self.on_epoch_begin = self.ring.on_epoch_begin
-            self.on_epoch_end = self.ring.on_epoch_end
-
-    def shuffle(self, epoch: int, logs: object = None) -> None:
-        order = np.random.default_rng(epoch).permutation(len(self.images))
-        self.order = order[hvd.rank() :: hvd.size()]
-
-    def __len__(self) -> int:
-        return self.count
-
-    def __getitem__(self, number: int) -> tuple[np.ndarray, np.ndarray]:
-        if self.ring:
-            stored, labels = self.ring[number]
-            pixels = self.images.cropped(stored)
-        else:
-            rows = self.order[number * self.size : (number + 1) * self.size]
-            pixels, labels = map(np.stack, zip(*(self.images[row] for row in rows), strict=True))
-        classes = keras.utils.to_categorical(labels, len(self.images.classes))
-        return pixels.transpose(0, 2, 3, 1), classes
 
 
 class Rates(keras.optimizers.schedules.LearningRateSchedule):
@@ -68,22 +39,21 @@ class Rates(keras.optimizers.schedules.LearningRateSchedule):
         return {"rates": self.rates.tolist(), "passes": self.passes}
 
 
-class Clock(keras.callbacks.Callback):
-    """Adds up the seconds of all epochs, in a file so that they survive a restart."""
+class EpochReport(keras.callbacks.Callback):
+    """Prints each epoch's line, and adds up the seconds in a file, where they survive a restart."""
 
-    def __init__(self, file: Path) -> None:
+    def __init__(self, file: Path, meter: InputMeter) -> None:
         super().__init__()
-        self.file = file
+        self.file, self.meter = file, meter
         self.seconds = float(file.read_text()) if file.exists() else 0.0
 
-    def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
-        self.began = time.monotonic()
-
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
-        self.seconds += time.monotonic() - self.began
+        reading = self.meter.reading()
+        self.seconds += reading.seconds
+        speed = throughput(hvd.allgather_object(reading), "images")
         if hvd.rank() == 0:
             self.file.write_text(f"{self.seconds}")
-            print(f"epoch {epoch + 1}: loss {logs['loss']:.3f}", flush=True)
+            print(f"epoch {epoch + 1}: loss {logs['loss']:.3f}, {speed}", flush=True)
 
 
 def network(pixels: int, classes: int, small: bool) -> keras.Model:
@@ -99,29 +69,16 @@ def network(pixels: int, classes: int, small: bool) -> keras.Model:
     return keras.Model(inputs, layers.Dense(classes)(layers.Flatten()(x)))
 
 
-def accuracy(model: keras.Model, test: Images, size: int) -> float:
-    """Return the fraction of all ranks' test images that the model classifies correctly."""
-    count = len(range(hvd.rank(), len(test), hvd.size() * size))
-    batches = map(Batches(test, size, count, 1, ring=False).__getitem__, range(count))
-    right = sum(np.sum(model.predict_on_batch(x).argmax(1) == y.argmax(1)) for x, y in batches)
-    return sum(hvd.allgather_object(int(right))) / len(test)
+def taking_bytes(net: keras.Model) -> keras.Model:
+    """Return the network behind a layer that normalizes images on the device."""
+    inputs = layers.Input(net.input_shape[1:], dtype="uint8")
+    normalized = layers.Rescaling(SCALE.tolist(), OFFSET.tolist(), dtype="float32")(inputs)
+    return keras.Model(inputs, net(normalized))
 
 
-def main() -> None:
-    args = presets.parse(argparse.ArgumentParser(description=__doc__), "keras_resnet50")
-    hvd.init(node_size=args.group_size)
-    if gpus := tf.config.list_physical_devices("GPU"):
-        tf.config.set_visible_devices(gpus[hvd.local_rank()], "GPU")
-        details = tf.config.experimental.get_device_details(gpus[0])
-        if details.get("compute_capability", ()) >= (8, 0):
-            keras.mixed_precision.set_global_policy("mixed_bfloat16")
-    keras.utils.set_random_seed(hvd.rank())
-    train, test = train_and_test(args)
-    schedule = presets.Schedule(args, hvd.size(), len(train))
-    batches = Batches(train, args.batch, schedule.steps * schedule.passes, args.workers, args.ring)
-
-    model = network(args.pixels, len(train.classes), args.small)
-    steps = range(1, args.epochs * schedule.steps + 1)
+def optimizer_for(model: keras.Model, schedule: presets.Schedule, epochs: int) -> Any:
+    """Return the distributed optimizer of an experiment; under SGD the weights get their decay."""
+    steps = range(1, epochs * schedule.steps + 1)
     rates = Rates([schedule.rate * schedule.factor(step) for step in steps], schedule.passes)
     if schedule.uses_lars:
         optimizer = LARS(rates, schedule.rate)
@@ -129,35 +86,64 @@ def main() -> None:
         optimizer = keras.optimizers.SGD(rates, momentum=0.9)
         for weight in model.trainable_weights:
             weight.regularizer = keras.regularizers.L2(1e-4 / 2)
-    optimizer = hvd.DistributedOptimizer(
+    return hvd.DistributedOptimizer(
         optimizer,
         backward_passes_per_step=schedule.passes,
         average_aggregated_gradients=True,
         **schedule.gossip,
     )
+
+
+def accuracy(model: keras.Model, test: Images, args: argparse.Namespace) -> float:
+    """Return the fraction of all ranks' test images that the model classifies correctly."""
+    progress = Progress("testing, image", len(test.files[:: hvd.size()]), hvd.rank() == 0)
+    right = 0
+    for images, classes in each_once(test, args):
+        right += np.sum(model.predict_on_batch(images).argmax(1) == np.argmax(classes, 1))
+        progress.advance(len(classes))
+    return sum(hvd.allgather_object(int(right))) / len(test)
+
+
+def main() -> None:
+    args = presets.parse(argparse.ArgumentParser(description=__doc__), "keras_resnet50")
+    hvd.init(node_size=args.group_size)
+    if devices.tensorflow_gpu(hvd.local_rank()).get("compute_capability", ()) >= (8, 0):
+        keras.mixed_precision.set_global_policy("mixed_bfloat16")
+    keras.utils.set_random_seed(presets.seed_of_rank(args.seed, hvd.rank()))
+    if args.workers is None:
+        args.workers = presets.spare_cores(hvd.allgather_object)
+    if is_first := hvd.rank() == 0:
+        presets.note_two_nodes(args, hvd.nodes())
+    train, test = train_and_test(args, shown=is_first)
+    schedule = presets.Schedule(args, hvd.size(), len(train))
+    count = schedule.steps * schedule.passes
+    batches = TrainingInput(train, args, count)
+
+    net = network(args.pixels, len(train.classes), args.small)
+    model = taking_bytes(net)
     loss = keras.losses.CategoricalCrossentropy(from_logits=True, label_smoothing=args.smoothing)
-    model.compile(optimizer, loss)
+    model.compile(optimizer_for(model, schedule, args.epochs), loss)
 
     args.output.mkdir(parents=True, exist_ok=True)
-    clock = Clock(args.output / "seconds.txt")
-    if clock.seconds and hvd.rank() == 0:
+    report = EpochReport(args.output / "seconds.txt", batches.meter)
+    if report.seconds and is_first:
         print(f"Resuming {args.output}.", flush=True)
     callbacks = [
         hvd.callbacks.BroadcastGlobalVariablesCallback(0),
         hvd.callbacks.MetricAverageCallback(),
-        keras.callbacks.LambdaCallback(on_epoch_begin=batches.shuffle),
-        clock,
+        batches,
+        report,
         hvd.callbacks.GossipCallback(),
         hvd.callbacks.GossipCheckpoint(args.output),
     ]
-    model.fit(batches, epochs=args.epochs, shuffle=False, verbose=0, callbacks=callbacks)
+    model.fit(batches.dataset, epochs=args.epochs, shuffle=False, verbose=0, callbacks=callbacks)
 
-    some = Batches(train, args.batch, min(len(batches), BATCHES_FOR_BATCH_NORM), 1, ring=False)
-    hvd.recalibrate_batch_norm(model, (some[number] for number in range(len(some))))
-    merged = accuracy(model, test, args.batch)
-    if hvd.rank() == 0:
-        keras.Model(model.inputs, model.outputs).save(args.output / "merged.keras")
-        presets.print_result(args, merged, clock.seconds, args.output / "merged.keras")
+    some = batches.from_files(min(count, BATCHES_FOR_BATCH_NORM), lambda: 0)
+    hvd.recalibrate_batch_norm(model, some)
+    merged = accuracy(model, test, args)
+    if is_first:
+        net.save(args.output / "merged.keras")
+        presets.print_result(args, merged, report.seconds, args.output / "merged.keras")
     hvd.shutdown()
 
 

@@ -1,6 +1,6 @@
 """Trains ResNet-50 on ImageNet, or on any folder with train/CLASS and val/CLASS.
 
-    horovodrun -np 16 -H a:8,b:8 python examples/resnet50.py /data/imagenet --paper pga
+    horovodrun -np 32 -H a:8,b:8,c:8,d:8 python examples/resnet50.py /data/imagenet --paper pga
     horovodrun -np 2 python examples/resnet50.py --paper crossover --small
 
 README.md beside this file lists the papers' experiments. Without ``--paper`` it has the usual
@@ -16,41 +16,24 @@ from __future__ import annotations
 
 import argparse
 import random
-import time
-from collections.abc import Iterable, Iterator
-from itertools import count, islice
+from itertools import islice
 from pathlib import Path
 
+import devices
+import numpy as np
 import presets
 import torch
 from images import Images, train_and_test
+from progress import InputMeter, Progress, throughput
 from torch.nn import functional
-from torch.utils.data import DataLoader, DistributedSampler
+from torch_input import Input
 
 import gossip_hvd.torch as hvd  # was: import horovod.torch as hvd
 from gossip_hvd.torch.large_batch import LARS
-from gossip_hvd.torch.shuffle import RingShuffledDataset
 
 BATCHES_FOR_BATCH_NORM = 50
 NETWORKS = ("transformers", "torchvision")
 SMALL = {"embedding_size": 32, "hidden_sizes": [64, 128], "depths": [1, 1]}
-
-
-def epochs_of(train: Images, args: argparse.Namespace, first: int) -> Iterator[Iterable]:
-    """Yield this rank's batches for each epoch from the first on, and once more."""
-    if args.ring:
-        shard = train.shard((hvd.rank() + first) % hvd.size(), hvd.size())
-        ring = RingShuffledDataset(*map(torch.from_numpy, shard), batch_size=args.batch)
-        ring.epoch = first - 1
-        del shard
-        for _ in range(first, args.epochs):
-            yield ((torch.from_numpy(train.cropped(x.numpy())), y) for x, y in ring)
-    sampler = DistributedSampler(train, hvd.size(), hvd.rank())
-    for epoch in count(args.epochs if args.ring else first):
-        sampler.set_epoch(epoch)
-        yield DataLoader(
-            train, args.batch, sampler=sampler, num_workers=args.workers, drop_last=True
-        )
 
 
 def resnet50(library: str, classes: list[str], small: bool = False) -> torch.nn.Module:
@@ -85,12 +68,36 @@ def save(model: torch.nn.Module, folder: Path) -> None:
 
 
 @torch.no_grad()
-def accuracy(model: torch.nn.Module, test: DataLoader, device: torch.device) -> float:
+def accuracy(model: torch.nn.Module, test: Images, batches: Input) -> float:
     """Return the fraction of all ranks' test images that the model classifies correctly."""
     model.eval()
-    right = sum(int((scores(model, x.to(device)).argmax(1).cpu() == y).sum()) for x, y in test)
+    progress = Progress("testing, image", len(test.files[:: hvd.size()]), hvd.rank() == 0)
+    right = 0
+    for images, labels in batches.each_once(test):
+        right += (scores(model, images).argmax(1) == labels).sum()
+        progress.advance(len(labels))
     model.train()
-    return int(hvd.allreduce(torch.tensor(right), op=hvd.Sum)) / len(test.dataset)
+    return sum(hvd.allgather_object(int(right))) / len(test)
+
+
+def optimizer_for(model: torch.nn.Module, schedule: presets.Schedule) -> torch.optim.Optimizer:
+    """Return the distributed optimizer of an experiment."""
+    if schedule.uses_lars:
+        optimizer = LARS(model.parameters(), schedule.rate)
+    else:
+        optimizer = torch.optim.SGD(model.parameters(), schedule.rate, 0.9, weight_decay=1e-4)
+    options = {"backward_passes_per_step": schedule.passes, **schedule.gossip}
+    return hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
+
+
+def follow_schedule(
+    optimizer: torch.optim.Optimizer, schedule: presets.Schedule, step: int
+) -> None:
+    """Set the learning rate and the weight decay of a step, counted from 1."""
+    factor = schedule.factor(step)
+    optimizer.param_groups[0]["lr"] = schedule.rate * factor
+    if schedule.uses_lars:
+        optimizer.param_groups[0]["weight_decay"] = 5e-5 * factor
 
 
 def main() -> None:
@@ -98,57 +105,57 @@ def main() -> None:
     parser.add_argument("--network", choices=NETWORKS, default=NETWORKS[0], help="whose ResNet-50")
     args = presets.parse(parser, "resnet50")
     hvd.init(node_size=args.group_size)
-    random.seed(hvd.rank())
-    torch.manual_seed(hvd.rank())
-    device = torch.device(f"cuda:{hvd.local_rank()}" if torch.cuda.is_available() else "cpu")
-    if device.type == "cuda":
-        torch.cuda.set_device(device)
+    for seed in (random.seed, np.random.seed, torch.manual_seed):
+        seed(presets.seed_of_rank(args.seed, hvd.rank()))
+    device = devices.torch_device(hvd.local_rank())
+    torch.backends.cudnn.benchmark = True
     in_16_bits = bool(args.paper) and device.type == "cuda"
     in_16_bits = in_16_bits and torch.cuda.get_device_capability() >= (8, 0)
-    train, tested = train_and_test(args)
-    each_once = range(hvd.rank(), len(tested), hvd.size())
-    test = DataLoader(tested, args.batch, sampler=each_once, num_workers=args.workers)
+    if args.workers is None:
+        args.workers = presets.spare_cores(hvd.allgather_object)
+    if is_first := hvd.rank() == 0:
+        presets.note_two_nodes(args, hvd.nodes())
+    train, test = train_and_test(args, shown=is_first)
     schedule = presets.Schedule(args, hvd.size(), len(train))
 
     model = resnet50(args.network, train.classes, args.small).to(device)
-    if schedule.uses_lars:
-        optimizer = LARS(model.parameters(), schedule.rate)
-    else:
-        optimizer = torch.optim.SGD(model.parameters(), schedule.rate, 0.9, weight_decay=1e-4)
-    options = {"backward_passes_per_step": schedule.passes, **schedule.gossip}
-    optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
+    optimizer = optimizer_for(model, schedule)
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     found = hvd.restore(args.output, model=model, optimizer=optimizer)
     done = {"epoch": -1, "seconds": 0.0} | (found.extra if found else {})
-    if found and hvd.rank() == 0:
+    if found and is_first:
         print(f"Resuming {args.output} after {done['epoch'] + 1} epochs.", flush=True)
 
-    epochs = epochs_of(train, args, done["epoch"] + 1)
+    loader = Input(args, device)
+    epochs = loader.epochs(train, done["epoch"] + 1)
     for epoch in range(done["epoch"] + 1, args.epochs):
-        batches, began = iter(next(epochs)), time.monotonic()
+        of_epoch, meter = next(epochs), InputMeter(args.batch)
+        progress = Progress(f"epoch {epoch + 1}, batch", schedule.steps * schedule.passes, is_first)
+        batches = progress.over(meter.timed(of_epoch))
         for step in range(1, schedule.steps + 1):
-            factor = schedule.factor(epoch * schedule.steps + step)
-            optimizer.param_groups[0]["lr"] = schedule.rate * factor
-            if schedule.uses_lars:
-                optimizer.param_groups[0]["weight_decay"] = 5e-5 * factor
+            follow_schedule(optimizer, schedule, epoch * schedule.steps + step)
             optimizer.zero_grad()
             for images, labels in islice(batches, schedule.passes):
                 with torch.autocast(device.type, torch.bfloat16, enabled=in_16_bits):
-                    pair = scores(model, images.to(device)), labels.to(device)
+                    pair = scores(model, images), labels
                     loss = functional.cross_entropy(*pair, label_smoothing=args.smoothing)
                 optimizer.gossip.report_loss(loss)  # Gossip-AGA adapts its period to it.
                 (loss / schedule.passes).backward()
             optimizer.step()
-        done = {"epoch": epoch, "seconds": done["seconds"] + time.monotonic() - began}
-        of_replicas = accuracy(model, test, device)
+        last_loss = loss.item()  # This waits for the GPU, so the reading has all of its work.
+        reading = meter.reading()
+        done = {"epoch": epoch, "seconds": done["seconds"] + reading.seconds}
+        speed = throughput(hvd.allgather_object(reading), "images")
+        of_replicas = accuracy(model, test, loader)
         hvd.save_checkpoint(args.output, model=model, optimizer=optimizer, extra=done)
-        if hvd.rank() == 0:
-            print(f"epoch {epoch + 1}: loss {loss.item():.3f}, top-1 {of_replicas:.1%}", flush=True)
+        if is_first:
+            quality = f"loss {last_loss:.3f}, top-1 {of_replicas:.1%}"
+            print(f"epoch {epoch + 1}: {quality}, {speed}", flush=True)
 
     hvd.average_parameters(model)
     hvd.recalibrate_batch_norm(model, islice(next(epochs), BATCHES_FOR_BATCH_NORM), device)
-    merged = accuracy(model, test, device)
-    if hvd.rank() == 0:
+    merged = accuracy(model, test, loader)
+    if is_first:
         save(model, args.output / "merged")
         presets.print_result(args, merged, done["seconds"], args.output / "merged")
     hvd.shutdown()

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 
+import devices
 import torch
 from transformers import (
     Seq2SeqTrainer,
@@ -39,6 +40,7 @@ def main() -> None:
         disable_tqdm=True,
         use_cpu=not torch.cuda.is_available(),
     )
+    devices.announce_torch(settings.device, settings.local_process_index)
     trainer = Seq2SeqTrainer(
         T5ForConditionalGeneration(config),
         settings,

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 
+import devices
 import keras
 import numpy as np
 import report
@@ -78,6 +79,7 @@ def main() -> None:
     parser.add_argument("--tape", action="store_true", help="DistributedGradientTape")
     args = parser.parse_args()
     hvd.init(horovod_scope=args.scope, node_size=args.node_size)
+    devices.tensorflow_gpu(hvd.local_rank())
     runs = [train(args, seed) for seed in args.seed]
     report.finish(args, runs[0][0], [run for _, run in runs])
     hvd.shutdown()

@@ -12,6 +12,7 @@ On each of two machines, with PyTorch and this package only:
 import argparse
 import os
 
+import devices
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -29,11 +30,8 @@ def main() -> None:
     parser.add_argument("--snapshots", help="a folder to save to, and to resume from")
     given = parser.parse_args()
 
-    gpu = torch.cuda.is_available()
-    device = torch.device(f"cuda:{os.environ['LOCAL_RANK']}" if gpu else "cpu")
-    if gpu:
-        torch.cuda.set_device(device)
-    dist.init_process_group("nccl" if gpu else "gloo")
+    device = devices.torch_device(int(os.environ.get("LOCAL_RANK", 0)))
+    dist.init_process_group("nccl" if device.type == "cuda" else "gloo")
 
     torch.manual_seed(0)
     points = torch.randn(5120, 2, device=device)

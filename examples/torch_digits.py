@@ -10,6 +10,7 @@ to gossip. At the end the replicas are merged and the merged model is tested.
 
 from __future__ import annotations
 
+import devices
 import report
 import torch
 from sklearn.datasets import load_digits
@@ -126,6 +127,7 @@ def main() -> None:
     args = report.options(__doc__.partition("\n")[0], epochs=10, curve=True).parse_args()
     torch.set_num_threads(1)
     hvd.init(horovod_scope=args.scope, node_size=args.node_size)
+    devices.announce_cpu(hvd.local_rank())
     train_set, test_set = data()
     runs = [train(args, seed, train_set, test_set) for seed in args.seed]
     report.finish(args, runs[0][0], [run for _, run in runs])

@@ -14,6 +14,8 @@ import argparse
 import math
 from pathlib import Path
 
+import corpus
+import devices
 import torch
 from torch.distributed import checkpoint
 from torch.distributed.fsdp import fully_shard
@@ -46,13 +48,13 @@ def main() -> None:
     args = options().parse_args()
     if not args.text.is_file():
         options().error(f"{args.text} is not a file")
+    text = corpus.read_text(args.text)
     hvd.init()
-    if torch.cuda.is_available():
-        torch.cuda.set_device(hvd.local_rank())
+    devices.torch_device(hvd.local_rank())
     mesh = hvd.node_mesh()
 
     tokenizer = AutoTokenizer.from_pretrained(args.model)
-    tokens = tokenizer(args.text.read_text(encoding="utf-8"), verbose=False).input_ids
+    tokens = tokenizer(text, verbose=False).input_ids
     if len(tokens) < 2 * args.context:
         options().error(f"{args.text} has {len(tokens)} tokens, fewer than twice --context")
     samples = torch.tensor(tokens, device=mesh.device_type).unfold(0, args.context, args.context)

@@ -14,6 +14,7 @@ import math
 import sysconfig
 from pathlib import Path
 
+import devices
 import report
 import torch
 from torch import Tensor, nn
@@ -147,6 +148,7 @@ def main() -> None:
     args = parser.parse_args()
     torch.set_num_threads(1)
     hvd.init(horovod_scope=args.scope, node_size=args.node_size)
+    devices.announce_cpu(hvd.local_rank())
     train_set, test_set = data(args.kilobytes)
     runs = [train(args, seed, train_set, test_set) for seed in args.seed]
     report.finish(args, runs[0][0], [run for _, run in runs])

@@ -21,6 +21,8 @@ import argparse
 from pathlib import Path
 from pydoc_data.topics import topics
 
+import corpus
+import devices
 import torch
 from datasets import Dataset
 from peft import LoraConfig
@@ -32,7 +34,7 @@ from gossip_hvd.torch.transformers import attach  # added
 
 def paragraphs_of(file: Path | None) -> Dataset:
     """The paragraphs of a text file; by default those of Python's own help."""
-    text = file.read_text(encoding="utf-8-sig") if file else "\n\n".join(topics.values())
+    text = corpus.read_text(file) if file else "\n\n".join(topics.values())
     paragraphs = (" ".join(one.split()) for one in text.split("\n\n"))
     return Dataset.from_dict({"text": [*dict.fromkeys(p for p in paragraphs if len(p) > 80)]})
 
@@ -65,6 +67,7 @@ def main() -> None:
         use_cpu=not torch.cuda.is_available(),
         bf16=torch.cuda.is_available() and torch.cuda.is_bf16_supported(),
     )
+    devices.announce_torch(settings.device, settings.local_process_index)
     trainer = SFTTrainer(
         args.model,
         settings,

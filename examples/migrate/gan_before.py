@@ -16,6 +16,8 @@ def real(n):
 
 def main():
     hvd.init()
+    if hvd.rank() == 0:
+        print("This small example trains on the CPU, and leaves any GPU unused.")
     torch.set_num_threads(1)
     torch.manual_seed(hvd.rank())
     generator = nn.Sequential(nn.Linear(LATENT, 64), nn.ReLU(), nn.Linear(64, 2))

@@ -9,6 +9,12 @@ import gossip_hvd.tensorflow.keras as hvd
 
 def main():
     hvd.init()
+    if gpus := tf.config.list_physical_devices("GPU"):
+        gpu = gpus[hvd.local_rank() % len(gpus)]
+        tf.config.set_visible_devices(gpu, "GPU")
+        tf.config.experimental.set_memory_growth(gpu, True)
+    device = gpu.name if gpus else "the CPU, since TensorFlow finds no GPU that it can use"
+    print(f"rank {hvd.rank()} trains on {device}")
     tf.keras.utils.set_random_seed(hvd.rank())
     images, labels = load_digits(return_X_y=True)
     images = images.reshape(-1, 8, 8, 1).astype("float32") / 16

@@ -12,12 +12,16 @@ import sys
 
 import keras
 import numpy as np
+import tensorflow as tf
 from sklearn.datasets import load_digits
 
 
 def main():
     hvd = importlib.import_module(sys.argv[1])
     hvd.init()
+    tf.config.set_visible_devices([], "GPU")
+    if hvd.rank() == 0:
+        print("This small example trains on the CPU, and leaves any GPU unused.")
     images, labels = load_digits(return_X_y=True)
     mine = slice(hvd.rank(), None, hvd.size())
     keras.utils.set_random_seed(0)

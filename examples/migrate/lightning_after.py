@@ -48,6 +48,7 @@ def main():
         enable_progress_bar=False,
         enable_checkpointing=False,
     )
+    trainer.print("This small example trains on the CPU, and leaves any GPU unused.")
     trainer.fit(Digits(), train, test)
     if trainer.is_global_zero:
         print(f"accuracy {100 * trainer.callback_metrics['accuracy']:.1f} %")

@@ -26,6 +26,8 @@ def metric_average(value, name):
 
 def main():
     hvd.init()
+    if hvd.rank() == 0:
+        print("This small example trains on the CPU, and leaves any GPU unused.")
     torch.manual_seed(42)
     torch.set_num_threads(1)
     images, labels = load_digits(return_X_y=True)

@@ -136,7 +136,8 @@ def the_example_learns() -> None:
         text.write_text("ab" * 100)
     hvd.barrier()
     sys.argv[1:] = [f"{text}", f"--model={base}", f"--output={tuned}", "--context=8", "--steps=5"]
-    runpy.run_path(f"{Path(__file__).parents[2] / 'examples' / 'gpt2.py'}", run_name="__main__")
+    sys.path.append(f"{(examples := Path(__file__).parents[2] / 'examples')}")
+    runpy.run_path(f"{examples / 'gpt2.py'}", run_name="__main__")
     hvd.barrier()
     row = torch.tensor([[1, 2] * 4])
     after = transformers.GPT2LMHeadModel.from_pretrained(tuned)

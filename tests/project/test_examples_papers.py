@@ -28,6 +28,8 @@ def results_of(program, ranks, runs, folder, common):
     assert (done.code, done.left) == (0, ()), done.text
     assert done.out.count("the authors report") == len(runs), done.text
     assert "could not find out whether" not in done.text
+    assert done.out.count(" trains on ") == len(runs), done.text
+    assert re.search(r"loss .*, [\d,]+ (images|rows)/s, \d+% waiting for data", done.out), done.out
     return done.out, [*map(float, re.findall(r"model, (?:top-1|test loss) ([\d.]+)", done.out))]
 
 
@@ -78,7 +80,9 @@ def test_the_preset_of_crossover_has_the_authors_batch_and_schedule(monkeypatch)
     monkeypatch.syspath_prepend(EXAMPLES)
     presets = import_module("presets")
     settings = presets.USUAL | presets.PRESETS["crossover"]
-    args = SimpleNamespace(**settings, paper="crossover", rate=None, period=None)
+    args = SimpleNamespace(
+        **settings, paper="crossover", rate=None, period=None, recipe=None, seed=0
+    )
     schedule = presets.Schedule(args, 8, 1_281_167)
     assert (schedule.passes, schedule.steps, schedule.rate) == (42, 14, 11)
     assert [schedule.factor(14 * epoch) for epoch in (18, 36, 88)] == [0.5, 1, 0.0025]
