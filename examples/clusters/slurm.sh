@@ -5,18 +5,23 @@
 #SBATCH --job-name=gossip
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=2
+#SBATCH --cpus-per-task=8
+#SBATCH --mem-per-cpu=2G
 #SBATCH --time=01:00:00
 
-export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1}
-export GOSSIP_HVD_RECORD_DIR=records-$SLURM_JOB_ID   # written if the job fails
-
-# Hosts and ranks are Slurm's. The settings are those of horovodrun; MPICH ignores the variables.
-export OMPI_MCA_pml=ob1 OMPI_MCA_btl=^openib
+# Hosts and ranks are Slurm's, and MPI chooses the network. For InfiniBand, see docs/clusters.md.
+cores=${SLURM_CPUS_PER_TASK:-1}
+export OMP_NUM_THREADS=${OMP_NUM_THREADS:-$cores}
+export GOSSIP_HVD_RECORD_DIR=${GOSSIP_HVD_RECORD_DIR:-records-$SLURM_JOB_ID}   # if the job fails
 
 # At scancel and at the time limit, Slurm sends SIGTERM to every process, and the ranks need time to
 # save. The mpirun of Open MPI 5 would kill them at once, and that of 4.1 after this many seconds.
 export OMPI_MCA_odls_base_sigkill_timeout=${OMPI_MCA_odls_base_sigkill_timeout:-30}
 if [[ $(mpirun --version) == *"(Open MPI) 5."* && $(srun --mpi=list 2>&1) == *pmix* ]]; then
-    exec srun --mpi=pmix --cpus-per-task="$OMP_NUM_THREADS" --cpu-bind=none python "$@"
+    exec srun --mpi=pmix --cpus-per-task="$cores" --cpu-bind=none python "$@"
 fi
-exec mpirun --bind-to none --map-by slot python "$@"
+
+# mpirun starts one daemon on each machine by srun. With these variables, some versions of Slurm
+# would confine that daemon, and so all its ranks, to the cores and GPUs of one task.
+unset SLURM_CPUS_PER_TASK SRUN_CPUS_PER_TASK SLURM_TRES_PER_TASK
+exec mpirun --bind-to none --map-by slot env SLURM_CPUS_PER_TASK="$cores" python "$@"

@@ -3,9 +3,12 @@
 #     sbatch examples/clusters/slurm_run.sh --same-batch -- \
 #         sh -c 'exec python train.py --output_dir out/$SLURM_NODEID'
 # Each machine needs its own output folder. It has one task, which starts a process for each GPU.
+# The task's cores serve all ranks of its machine. Options of sbatch beat the lines below.
 #SBATCH --job-name=gossip
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
+#SBATCH --cpus-per-task=32
+#SBATCH --mem-per-cpu=2G
 #SBATCH --time=01:00:00
 
 GOSSIP_HVD_SECRET=$(gossip_hvd secret) || exit

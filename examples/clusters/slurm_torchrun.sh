@@ -1,9 +1,12 @@
 #!/bin/bash
 # Starts a DDP script that calls `attach`, with one torchrun on each machine:
 #     sbatch examples/clusters/slurm_torchrun.sh --nproc-per-node 2 examples/torch_ddp.py
+# The task's cores serve all ranks of its machine. Options of sbatch beat the lines below.
 #SBATCH --job-name=gossip
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
+#SBATCH --cpus-per-task=32
+#SBATCH --mem-per-cpu=2G
 #SBATCH --time=01:00:00
 
 port=$((20000 + SLURM_JOB_ID % 9000))   # Jobs that share a machine need different ports.

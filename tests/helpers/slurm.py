@@ -21,15 +21,21 @@ CONFIGURATION = """
 ClusterName=tests
 SlurmctldHost=slurm0
 SlurmUser=root
-NodeName=slurm[0-2] CPUs=4
+NodeName=slurm[0-2] CPUs=64 RealMemory=262144
 PartitionName=all Nodes=ALL Default=YES
 # Jobs share hosts, whatever the real number of cores.
 SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU
+SelectTypeParameters=CR_CPU_Memory
+DefMemPerCPU=4096
 SlurmdParameters=config_overrides
-# No cgroups, which containers do not allow.
+# No cgroups, which containers do not allow. Slurm still binds a job to its cores, which it maps to
+# the real ones in turn, and kills it if it uses more than its memory.
 ProctrackType=proctrack/linuxproc
-TaskPlugin=task/none
+TaskPlugin=task/affinity
+JobAcctGatherType=jobacct_gather/linux
+JobAcctGatherParams=OverMemoryKill
+JobAcctGatherFrequency=task=2
+PluginDir={plugins}
 # A requeued job waits until its credential has expired.
 AuthInfo=socket={state}/munge.socket,cred_expire=10
 SchedulerParameters=batch_sched_delay=0,sched_interval=1
@@ -101,12 +107,15 @@ class Job:
 @contextmanager
 def running_cluster():
     """Start three hosts, which have no route to the outside, and remove them afterwards."""
-    for program in ("slurmctld", "slurmd", "sbatch", "munged"):
+    for program in ("slurmctld", "slurmd", "slurmstepd", "sbatch", "munged"):
         assert shutil.which(program), f"{program} is missing: apt-get install {PACKAGES}"
+    # Debian's packages may also be unpacked into a folder on PATH; only PMIx must be installed.
+    prefix = Path(shutil.which("slurmd")).resolve().parents[1]
+    plugins = next(prefix.glob("lib*/**/select_cons_tres.so")).parent
     with ExitStack() as stack:
         state = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="slurm")))
         hosts = stack.enter_context(Testbed(3, name="slurm", network=41))
-        (state / "slurm.conf").write_text(CONFIGURATION.format(state=state))
+        (state / "slurm.conf").write_text(CONFIGURATION.format(state=state, plugins=plugins))
         (state / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # v2 needs systemd.
         cluster = Cluster(hosts, state / "slurm.conf")
         cluster.run("mungekey", "--create", f"--keyfile={state}/munge.key")
@@ -115,7 +124,8 @@ def running_cluster():
         cluster.run("slurmctld", "-L", state / "slurmctld.log")
         for host in hosts.hosts:
             (state / host).mkdir()
-            daemon = shlex.join(["slurmd", "-N", host, "-L", f"{state}/{host}.log"])
+            options = ["-N", host, "-L", f"{state}/{host}.log", "-d", shutil.which("slurmstepd")]
+            daemon = shlex.join(["slurmd", *options])
             script = f"mount -t tmpfs shm /dev/shm && {daemon}"  # in the host's mount namespace
             subprocess.run(
                 hosts.command(["sh", "-c", script], host), env=cluster.environ, check=True

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 
 import pytest
 from launch import PROGRAMS, ROOT
-from slurm import running_cluster
+from slurm import running_cluster, wait_until
 
 from gossip_hvd.transport.sockets.secret import new_secret
 
@@ -52,6 +53,68 @@ def test_a_horovod_script_saves_at_the_end_and_resumes(slurm, tmp_path, launcher
     job.ends(end)
     assert list(tmp_path.glob("saved/*/manifest.json")), job.text
     assert slurm.submit(tmp_path, *command).ends().text.count("resumed on 2 nodes") == 2 * tasks
+
+
+RESOURCES = """
+import json, os
+names = ["OMP_NUM_THREADS", "OMPI_MCA_pml", "OMPI_MCA_btl"]
+names += ["SLURM_CPUS_PER_TASK", "SLURM_MEM_PER_CPU"]
+found = {"cores": len(os.sched_getaffinity(0))} | {name: os.environ.get(name) for name in names}
+os.write(1, f"has {json.dumps(found)}\\n".encode())
+"""
+
+
+def resources(slurm, folder, *command, environ=None):
+    """Submit a job that ends with the program above; its ``found`` has what each rank was given."""
+    (folder / "resources.py").write_text(RESOURCES)
+    job = slurm.submit(folder, *command, "resources.py", environ=environ)
+    wait_until(job.has_ended, lambda: job.text)
+    job.found = [json.loads(line) for line in re.findall(r"has (\{.*\})", job.text)]
+    return job
+
+
+@pytest.mark.parametrize(
+    ("script", "arguments", "cores"),
+    [("slurm.sh", [], 8), ("slurm_torchrun.sh", [], 32), ("slurm_run.sh", ["--", "python"], 32)],
+)
+def test_each_script_asks_for_cores_and_memory(slurm, tmp_path, script, arguments, cores):
+    job = resources(slurm, tmp_path, "--ntasks-per-node=1", SCRIPTS / script, *arguments)
+    assert len(job.found) == 2, job.text
+    for rank in job.found:
+        assert rank["cores"] >= min(cores, len(os.sched_getaffinity(0)))
+        assert (rank["SLURM_CPUS_PER_TASK"], rank["SLURM_MEM_PER_CPU"]) == (f"{cores}", "2048")
+        assert rank["OMPI_MCA_pml"] == slurm.environ.get("OMPI_MCA_pml")
+
+
+def test_the_cluster_enforces_cores_and_memory(slurm, tmp_path):
+    assert slurm.submit(tmp_path, "--wrap=env -u OMP_NUM_THREADS nproc").ends().text == "1\n"
+    program = "import time; held = b'1' * (200 << 20); time.sleep(600)"
+    options = ["--nodes=1", "--ntasks-per-node=1", "--cpus-per-task=1", "--mem-per-cpu=100M"]
+    slurm.submit(tmp_path, *options, SCRIPTS / "slurm.sh", "-c", program).wait_for("memory limit")
+
+
+def test_the_users_settings_stay(slurm, tmp_path):
+    mine = {"OMP_NUM_THREADS": "3", "OMPI_MCA_pml": "ucx", "OMPI_MCA_btl": "self"}
+    job = resources(slurm, tmp_path, *TWO_TASKS, SCRIPTS / "slurm.sh", environ=mine)
+    assert [{name: rank[name] for name in mine} for rank in job.found] == [mine, mine], job.text
+
+
+BESIDE_RDMA = """
+import pathlib
+import gossip_hvd.torch as hvd
+from gossip_hvd.transport import rdma
+rdma.DEVICES = pathlib.Path("devices")
+hvd.init()
+"""
+
+
+def test_a_job_over_tcp_beside_an_rdma_device_says_so(slurm, tmp_path):
+    port = tmp_path / "devices" / "mlx5_0" / "ports" / "1"
+    port.mkdir(parents=True)
+    (port / "state").write_text("4: ACTIVE\n")
+    (tmp_path / "job.py").write_text(BESIDE_RDMA)
+    job = slurm.submit(tmp_path, *TWO_TASKS, SCRIPTS / "slurm.sh", "job.py").ends()
+    assert job.text.count("mlx5_0 is active. Start the job by `mpirun --mca pml ucx`") == 1
 
 
 def test_keras(slurm, tmp_path):
