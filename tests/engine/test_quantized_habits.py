@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from tuned_job import TunedJob
 
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import FieldMemory
@@ -16,6 +17,7 @@ from gossip_hvd.compression.codec import Side
 from gossip_hvd.compression.rows import Rows
 from gossip_hvd.engine.loads import LoadDetector
 from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.tuner import TRIAL
 from gossip_hvd.methods import Crossover
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.simulate import Simulation, VectorSimulation
@@ -126,6 +128,18 @@ def test_weights_that_are_pruned_in_mid_run_stay_zero(timing, wire):
         after = walk.train(3, STEP * mask)
         assert not after[:, mask == 0].any()
     assert after[:, mask == 1].all()
+
+
+def test_pruned_weights_stay_zero_if_auto_has_chosen_a_delay_in_float32():
+    job = TunedJob(0.01, round_trip=0.24).train(TRIAL + 3)
+    assert job.choice == ("delayed", None)
+    weights = job.simulation.nodes()
+    for seed in range(2):  # The second step's round is in flight with these differences.
+        job.simulation.fill(weights + np.random.default_rng(seed).normal(size=weights.shape))
+        job.train(1)
+    mask = np.arange(weights.shape[1]) % 3 == 0
+    job.simulation.fill(job.simulation.nodes() * mask)
+    assert not job.train(2).drain().simulation.nodes()[:, ~mask].any()
 
 
 def test_weights_that_begin_at_zero_follow_the_one_node_that_trains_them():
