@@ -25,7 +25,13 @@ from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.job.returning import StartupResults
 from gossip_hvd.rendezvous.arrival import Arrival
 from gossip_hvd.rendezvous.connectivity import GRACE, cannot_connect
-from gossip_hvd.rendezvous.identity import IDENTITY, Identity, reject_other_job
+from gossip_hvd.rendezvous.identity import (
+    IDENTITY,
+    Identity,
+    reject_other_job,
+    report_mixed_jobs,
+    while_running,
+)
 from gossip_hvd.rendezvous.meeting import (
     APPLY,
     INVITE,
@@ -64,6 +70,7 @@ class Connector:
         gathered: by name, the last results of ``Session.gather_for_job``, which new nodes get.
         inherited: on a new node, the names of those that its program has not asked for yet.
         startup: the objects that the program has exchanged before its training.
+        can_grow: whether the program can use more ranks than it has started with.
         has_loop: whether the program has a loop or an elastic state at whose commits nodes join.
         joins_at_checkpoints: on a new node, whether the running job trains without one.
     """
@@ -94,6 +101,7 @@ class Connector:
             self._first_shards = [self.shards[node[0]] for node in view.nodes]
         self.gathered: dict[str, list[Any]] = dict(job["gathered"]) if job else {}
         self.inherited = set(self.gathered)
+        self.can_grow = True
         self.has_loop, self.joins_at_checkpoints = False, bool(job and job["at checkpoints"])
         self.startup = StartupResults(
             job["startup"] if job else {},
@@ -192,11 +200,8 @@ class Connector:
         return not is_apart and self.links.far is not None
 
     def _identity(self) -> Identity:
-        """Return the job's identity. A lost machine's replacement may be of any batch job."""
-        identity: Identity = self._application[IDENTITY].copy()
-        if len(self.membership.view.nodes) < setting("MACHINES"):
-            identity["exclusive"] = None
-        return identity
+        has_place = self.can_grow or len(self.membership.view.nodes) < setting("MACHINES")
+        return while_running(self._application[IDENTITY], has_place=has_place)
 
     def _answer(self, request: Mapping[str, Any]) -> Json:
         """Answer a new node or the launcher; the answer is empty if this rank cannot help now."""
@@ -254,6 +259,7 @@ class Connector:
                 )
                 return {"refused": refusal, "full": True}
             if self.links.rank == min(view.ranks):
+                report_mixed_jobs([self._application[IDENTITY], application.get(IDENTITY, {})])
                 adopted = application | {IDENTITY: self._application[IDENTITY]}
                 self._tell_members(adopted | self._allocate(size))
             else:

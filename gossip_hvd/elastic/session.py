@@ -223,6 +223,10 @@ class LastingSession(Session):
             return known
         return Joining(self.job, state, self._observe_new_nodes)
 
+    def take_only_replacements(self) -> None:
+        """Let a spare machine of another batch job wait until one is lost."""
+        self.job.connector.can_grow = False
+
     def keep_nodes(self, what: str) -> None:
         """Say once that a loss will end the job."""
         if not self.job.membership.fixed:

@@ -364,6 +364,9 @@ class Session:
     def keep_nodes(self, what: str) -> None:
         """Keep these nodes until the job ends, since ``what`` relies on them; all must call."""
 
+    def take_only_replacements(self) -> None:
+        """Note that the program cannot have more ranks than it has started with."""
+
     def refuse_new_nodes(self, what: str) -> None:
         """Let no node join from now on, since it could not get the state of ``what``; all call."""
 

@@ -19,7 +19,7 @@ from gossip_hvd.errors import ConfigError, GossipError
 from gossip_hvd.failures.output import say
 from gossip_hvd.quantities import counted
 from gossip_hvd.rendezvous.connectivity import require_connected
-from gossip_hvd.rendezvous.identity import IDENTITY, Identity, read_identity
+from gossip_hvd.rendezvous.identity import IDENTITY, Identity, read_identity, report_mixed_jobs
 from gossip_hvd.rendezvous.meeting import Json, Meeting
 from gossip_hvd.rendezvous.port import NodeRanks, open_port
 from gossip_hvd.rendezvous.run_folder import TASK, current_run
@@ -239,18 +239,8 @@ def _begin(
     if has_met and not ranks.rank and not current_run():  # ``run`` has named the machines.
         say(f"gossip_hvd: {describe_roster(roster, number)}\n")
     if has_met and not ranks.rank:
-        _report_batch_jobs(roster)
+        report_mixed_jobs([one[IDENTITY] for one in roster])
     return Arrival(links, nodes, has_met or bool(setting("NODE_RANKS")), application, addresses)
-
-
-def _report_batch_jobs(roster: Sequence[Json]) -> None:
-    """Say so if several batch jobs have met, since nothing proves that they were meant to."""
-    names = {name for one in roster if (name := one[IDENTITY].get("allocation"))}
-    if len(names) > 1:
-        say(
-            f"gossip_hvd: {' and '.join(sorted(names))} train one model together. If they are "
-            f"separate experiments, give each its own port and {PREFIX}JOB.\n"
-        )
 
 
 def describe_roster(roster: Sequence[Json], number: int) -> str:

@@ -1,18 +1,20 @@
 """Tells apart batch jobs that have the same meeting address and secret, as those of a sweep do.
 
 A scheduler's job ID alone cannot do that, since two allocations may be meant to meet. So a job step
-or an allocation is *exclusive* only if it has enough hosts for all ``GOSSIP_HVD_MACHINES``. Its
-machines then need no others, and meet no others. ``GOSSIP_HVD_JOB`` replaces this rule: the
-transport then connects the machines that have the same value.
+or an allocation is *exclusive* only if it has enough hosts for all ``GOSSIP_HVD_MACHINES``, and can
+be a job by itself. Two of these never meet. A machine that cannot be a job by itself is taken
+wherever there is a place for it, which a step has only once it is running. ``GOSSIP_HVD_JOB``
+replaces these rules: the transport then connects the machines that have the same value.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, TypedDict
 
+from gossip_hvd.failures.output import say
 from gossip_hvd.settings import given, number_in, setting
 
 IDENTITY = "identity"
@@ -34,11 +36,13 @@ class Identity(TypedDict, total=False):
         allocation: such as "Slurm job 12".
         step: such as "Slurm job 12.0", if srun has started the machine.
         exclusive: the smaller of the two that has hosts for all machines, if one has.
+        is_full: whether the job is running, and can use no further machine.
     """
 
     allocation: str
     step: str
     exclusive: Literal["step", "allocation"] | None
+    is_full: bool
 
 
 def read_identity(own_hosts: int) -> Identity:
@@ -66,11 +70,33 @@ def reject_other_job(ours: Identity, request: Mapping[str, Any]) -> dict[str, An
     return {OTHER_JOB: ours.get("step") or ours.get("allocation") or "no batch job"}
 
 
+def while_running(identity: Identity, *, has_place: bool) -> Identity:
+    """Return the identity of a running job; it has a place if it has lost a machine or can grow."""
+    running = identity.copy()
+    if running.get("exclusive") and has_place:
+        running["exclusive"] = "allocation"
+    elif running:
+        running["is_full"] = not has_place
+    return running
+
+
+def report_mixed_jobs(identities: Sequence[Identity]) -> None:
+    """Say so if batch jobs train with other machines, since nothing proves that they should."""
+    names = {one["allocation"] for one in identities if one}
+    if any(one.get("exclusive") for one in identities) and not all(identities):
+        names.add("a machine outside it")
+    if len(names) > 1:
+        say(
+            f"gossip_hvd: {' and '.join(sorted(names))} train one model together. If they are "
+            "separate experiments, give each its own port and GOSSIP_HVD_JOB.\n"
+        )
+
+
 def _excludes(one: Identity, other: Identity) -> bool:
     if one.get("exclusive") == "step":
         return other.get("step") != one["step"]
-    # An allocation may leave hosts idle, and meet a machine that was started by hand.
-    if one.get("exclusive") == "allocation":
+    # An allocation may leave hosts idle, and take machines of a smaller one or of none.
+    if one.get("exclusive") == "allocation" and (one.get("is_full") or other.get("exclusive")):
         return other.get("allocation") not in (None, one["allocation"])
     return False
 

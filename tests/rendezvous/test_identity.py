@@ -70,7 +70,7 @@ def test_two_allocations_meet_if_each_is_one_site() -> None:
 def test_hosts_of_pbs_are_counted_and_not_slots(tmp_path, hosts, expected) -> None:
     (tmp_path / "hosts").write_text(hosts)
     first = {"PBS_JOBID": "1.head", "PBS_NODEFILE": f"{tmp_path}/hosts"}
-    assert may_meet(first, {"PBS_JOBID": "2.head"}) == expected
+    assert may_meet(first, first | {"PBS_JOBID": "2.head"}) == expected
 
 
 def test_any_text_names_a_job() -> None:
