@@ -124,6 +124,7 @@ SCOPES = ("node", "world")
 LOSSES = ("abort", "continue")
 SWITCH = ("on", "off")
 OFFLOADS = ("auto", "always")
+WHOLE_BATCHES = ("auto", "always", "never")
 LEVELS = ("debug", "info", "warning", "error")
 
 VARIABLES: dict[str, Variable] = {
@@ -197,6 +198,14 @@ VARIABLES: dict[str, Variable] = {
         " or ".join(OFFLOADS),
         "whether the method's arrays stay in host memory also when the GPU has room for them",
         OFFLOADS,
+        is_shared=False,
+    ),
+    "WHOLE_BATCHES": Variable(
+        _name_of(WHOLE_BATCHES, **{"1": "always", "on": "always", "0": "never", "off": "never"}),
+        "auto",
+        f"one of {', '.join(WHOLE_BATCHES)}",
+        "whether same_batch may time a whole batch on this machine, where it divides the rows",
+        WHOLE_BATCHES,
         is_shared=False,
     ),
     "OBSERVE": Variable(

@@ -95,6 +95,7 @@ class JobStatus:
         self._lines = StatusLines(task.get("status interval", 0), time.monotonic())
         self._totals = Totals(earlier)
         self._most_machines: int = earlier["most_machines"] if earlier else 1
+        self._is_upper_bound = bool(earlier and earlier.get("is_upper_bound"))
         self._exchanges = True
         self._same_model: bool | None = None
         self._writing = threading.Lock()
@@ -158,6 +159,7 @@ class JobStatus:
                 "most_machines": self._most_machines,
                 "longest_away": max([self._totals.seconds_away, *away]),
                 "same_batch": self._same_batch,
+                "is_upper_bound": self._is_upper_bound,
                 "same_model": self._same_model,
             }
             self._folder.write(TOTALS, self._totals.as_json() | about_job)
@@ -273,7 +275,9 @@ class JobStatus:
             self._folder.write(STATUS, self.latest | about_process)
         self.write_totals()
         if len(reports) == len(self._session.terminator.nodes()):  # All have reported.
-            self._step_seconds_alone = step_seconds_alone(reports) or self._step_seconds_alone
+            if alone := step_seconds_alone(reports):
+                self._step_seconds_alone = alone
+                self._is_upper_bound |= not self.latest["is_measured"]
             self._lines.show_if_due(self.latest, mine["step"], now)
 
     def _own_report(self, now: float) -> Json:
@@ -361,8 +365,8 @@ def job_status(reports: Sequence[Json], known: Collection[int] = ()) -> Json:
 def step_seconds_alone(reports: Sequence[Json]) -> float | None:
     """Return the seconds that the fastest machine needs for all samples of a step, if known.
 
-    Under ``same_batch`` they are measured. Otherwise time counts as proportional to the samples,
-    and without batch sizes all ranks are assumed to have the same.
+    ``same_batch`` measures them if it times whole steps. Otherwise time counts as proportional to
+    the samples, and without batch sizes all ranks are assumed to have the same.
     """
     work = _work_of(reports)
     if _is_measured(work):

@@ -2,6 +2,10 @@
 
 Trainers use a ``StepPlanner``, and load a step again if its division changes. A ``DataLoader`` of
 the program cannot take back what it has prefetched, so samplers use a ``PrefetchPlanner``.
+
+Now and then every machine computes a whole step, which gives the time of one machine. Where rows
+are divided that takes more memory than the program needs otherwise, so all ranks must first have
+reported room for it.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ import json
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from statistics import median_low
 from typing import Any, NamedTuple
@@ -25,11 +29,15 @@ from gossip_hvd.job import session
 from gossip_hvd.job.sample_weight import DividedStep
 from gossip_hvd.job.speed_meter import SpeedMeter, Timing
 from gossip_hvd.job.step_division import StepDivision
+from gossip_hvd.settings import setting
 
 log = logging.getLogger("gossip_hvd")
 
 MEASURED_AGAIN = 128
-"""From this step on, steps whose number is a power of two are computed whole."""
+"""From this step on, the machines are measured again at every power of two."""
+
+MEMORY_MARGIN = 2.0
+"""A whole batch needs room for so many times its estimated activations, since rows vary."""
 
 WINDOW_SECONDS = 1.0
 """The least time between two reports of a ``PrefetchPlanner``."""
@@ -68,13 +76,22 @@ class StepPlanner:
         division: that of the first step.
         machine: this rank's number in it.
         follows_speeds: whether the shares follow the measured times.
+        has_room_for: returns whether this rank could hold a multiple of its activations.
 
     Attributes:
         steps: how many are complete.
         plans: the divisions, by the first step for which each holds.
+        fits_whole: whether this rank is known to have the memory for a whole batch.
     """
 
-    def __init__(self, division: StepDivision, machine: int, *, follows_speeds: bool) -> None:
+    def __init__(
+        self,
+        division: StepDivision,
+        machine: int,
+        *,
+        follows_speeds: bool,
+        has_room_for: Callable[[float], bool] = lambda _: False,
+    ) -> None:
         self.steps = 0
         self.plans = {0: division}
         self.follows_speeds = follows_speeds
@@ -82,16 +99,26 @@ class StepPlanner:
         self._machine = machine
         self._meter = SpeedMeter()
         self._timings: list[Timing] = []
+        self._has_room_for = has_room_for
+        self.fits_whole = False
         self._warm_up_step: int | None = None
+        self._room_step: int | None = None  # at which all ranks have reported ``fits_whole``
+        self._trial_step = 0  # after the warm-up, at which equal shares were last tried
+        self._is_on_trial = False
 
     def division(self, step: int) -> StepDivision:
         """Return the division of this step."""
         earlier = (first for first in self.plans if first <= step)
         division = self.plans[max(earlier, default=min(self.plans))]
-        nth = 0 if self._warm_up_step is None else step - self._warm_up_step
+        start = self._start_of_whole_steps(division)
+        nth = 0 if start is None else step - start
         is_first = 0 < nth <= (1 if division.divides_passes else 2)  # A new batch size may compile.
         is_whole = is_first or (nth >= MEASURED_AGAIN and nth.bit_count() == 1)
         return replace(division, is_whole=True) if is_whole else division
+
+    def _start_of_whole_steps(self, division: StepDivision) -> int | None:
+        """Return the step after which whole ones are timed; None while they may not fit."""
+        return self._warm_up_step if division.divides_passes else self._room_step
 
     @property
     def newest(self) -> StepDivision:
@@ -107,13 +134,26 @@ class StepPlanner:
     def measure_whole_steps(self, after: int) -> None:
         """Let all machines compute whole steps after this one, to time one machine alone."""
         self._warm_up_step = after
+        self._room_step = None
+        self.fits_whole = False
+        self._trial_step = 0
+        self._is_on_trial = False
 
     def end_step(self, division: StepDivision, seconds: float | None) -> None:
         """Count a step; it has no seconds if it was unusual, as the first one always is."""
+        part = 1.0 if division.is_whole else division.parts[self._machine]
         if self.steps and seconds is not None:
-            part = 1.0 if division.is_whole else division.parts[self._machine]
             self._timings.append(Timing(part, max(seconds, 1e-6)))
+        if self.steps - 1 == self._warm_up_step:  # The optimizer has allocated its state.
+            self.fits_whole = self._judge_memory(1.0 if division.divides_passes else part)
         self.steps += 1
+
+    def _judge_memory(self, part: float) -> bool:
+        """Return whether a whole batch fits, after a step with this part of each batch's rows."""
+        if (choice := setting("WHOLE_BATCHES")) != "auto":
+            return bool(choice == "always")
+        has_fitted = part == 1 or self._session.sample_weight.has_computed_whole
+        return has_fitted or self._has_room_for(MEMORY_MARGIN / part)
 
     def take_timings(self) -> list[Timing]:
         """Return what has been timed since the last call, for a report to all ranks."""
@@ -124,18 +164,46 @@ class StepPlanner:
         ]
 
     def hear(self, reports: Mapping[int, Sequence[Any]], first: int) -> None:
-        """Plan from this step on, by the ``timings`` in the reports of each machine's ranks."""
+        """Plan from this step on, by the ``timings`` and ``fits_whole`` of each machine's ranks."""
         for machine, ranks in reports.items():
             for timings in zip(*(one.timings for one in ranks), strict=False):
                 self._meter.machines[machine].add(Timing(*max(timings)))
+        fits_everywhere = all(one.fits_whole for ranks in reports.values() for one in ranks)
+        if fits_everywhere and self._room_step is None:
+            self._room_step = first
         division = self.newest.among(reports)
         if self.follows_speeds and any(ranks[0].timings for ranks in reports.values()):
-            division = self._meter.better_division(division, reports)
+            division = self._follow_speeds(division, reports, first)
         if division.shares != self.newest.shares:
             self.plan(division, first)
             if division.caps and self._session.world.rank == 0:
                 shares = [*division.shares.values()]
                 log.info("gossip_hvd: the ranks' batches now have %s samples.", shares)
+
+    def _follow_speeds(
+        self, present: StepDivision, heard: Collection[int], first: int
+    ) -> StepDivision:
+        """Return the division from this step on.
+
+        Without whole steps the fixed cost of a step is unknown, so a machine with a small share
+        seems slower than it is. Then equal shares are tried again when that machine has recovered,
+        and in place of the later whole steps.
+        """
+        times = {machine: self._meter.machines[machine] for machine in heard}
+        if self._is_on_trial and any(one.part != present.parts[m] for m, one in times.items()):
+            return present  # These times are those of earlier shares.
+        self._is_on_trial = False
+        if self._warm_up_step is not None and self._start_of_whole_steps(present) is None:
+            equal = present.with_equal_speeds()
+            nth = first - self._warm_up_step
+            is_due = nth >= MEASURED_AGAIN and nth.bit_length() > self._trial_step.bit_length()
+            is_rested = not self._trial_step or nth >= self._trial_step + MEASURED_AGAIN
+            slow = (one for m, one in times.items() if one.part < equal.parts[m])
+            if is_due or (is_rested and any(one.has_recovered for one in slow)):
+                self._trial_step = nth
+                self._is_on_trial = True
+                return equal
+        return self._meter.better_division(present, heard)
 
     def publish(self, division: StepDivision) -> None:
         """Tell the method, the offloading and the job's status how the present step is divided."""
@@ -148,16 +216,18 @@ class StepPlanner:
         part = division.parts.get(self._machine, 0.0)
         own = self._meter.machines[self._machine]
         fraction = own.fraction(part) if own.knows_fixed_cost or part == 1 else None
-        weight.step = DividedStep(tuple(samples), division.is_whole, fraction)
+        is_timed = part == 1 or self._start_of_whole_steps(division) is not None
+        weight.step = DividedStep(tuple(samples), division.is_whole, fraction, is_timed)
         weight.has_computed_whole |= bool(self.steps and part) and (division.is_whole or part == 1)
         weight.follows_speeds = self.follows_speeds and not division.has_smallest_share
 
 
 class WindowReport(NamedTuple):
-    """A rank's timings, the most steps that it prefetches, and its place in the data."""
+    """A rank's measurements, the most steps that it prefetches, and its place in the data."""
 
     machine: int
     timings: list[Timing]
+    fits_whole: bool
     ahead: int
     place: str
 
@@ -169,7 +239,7 @@ class PrefetchPlanner(StepPlanner):
     so nobody waits. A new division holds from the first step that no rank has prefetched.
 
     Args:
-        division, machine, follows_speeds: see ``StepPlanner``.
+        division, machine, follows_speeds, has_room_for: see ``StepPlanner``.
         window: the fewest steps of a window; the first one has half of them.
         advice: what to do if the ranks are at different places.
 
@@ -186,8 +256,11 @@ class PrefetchPlanner(StepPlanner):
         follows_speeds: bool,
         window: int,
         advice: str,
+        has_room_for: Callable[[float], bool] = lambda _: False,
     ) -> None:
-        super().__init__(division, machine, follows_speeds=follows_speeds)
+        super().__init__(
+            division, machine, follows_speeds=follows_speeds, has_room_for=has_room_for
+        )
         self.ahead = 0
         self._window = window
         self._advice = advice
@@ -213,7 +286,8 @@ class PrefetchPlanner(StepPlanner):
         self._send()
         if self.steps >= self._window_end:
             self._window_end += max(self._window, self._read(self._sent) if self._sent else 0)
-            self._unsent = WindowReport(self._machine, self.take_timings(), self.ahead, place)
+            timings = self.take_timings()
+            self._unsent = WindowReport(self._machine, timings, self.fits_whole, self.ahead, place)
         if not self._hears_of_steps:
             self._send()
         self._hears_of_steps = False

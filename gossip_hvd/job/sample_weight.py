@@ -35,11 +35,13 @@ class DividedStep(NamedTuple):
         shares: the rows of each data rank in a divided step.
         is_whole: whether every machine computes all rows in this one.
         fraction: this machine's time for its share over that for a whole step; None at first.
+        times_whole_steps: whether whole steps are computed at all, so that it becomes known.
     """
 
     shares: tuple[int, ...]
     is_whole: bool
     fraction: float | None
+    times_whole_steps: bool = True
 
 
 class Position:
@@ -151,6 +153,7 @@ class SampleWeight:
         step: how they divide the present one; None before the first.
         has_computed_whole: whether this machine has computed a whole step after its first one.
         has_batch_norm: whether the model that was attached last trains such a layer.
+        needs_two_rows: whether one of them is a ``BatchNorm1d``, which usually fails on one row.
         before_step: what ``gossip.steps`` calls, once machines have joined.
         wants_same_batch: whether the user has asked for that.
         offers_same_batch: whether the program is a trainer, for which that needs only an option.
@@ -167,6 +170,7 @@ class SampleWeight:
         self.step: DividedStep | None = None
         self.has_computed_whole = False
         self.has_batch_norm = False
+        self.needs_two_rows = False
         self.before_step: Sequence[Callable[[], object]] = ()
         self.same_batch = self.wants_same_batch = self.offers_same_batch = False
         self.is_uneven = self.accumulation_differs = self.in_graph = False

@@ -5,7 +5,8 @@ A GPU's time is not proportional to its rows. So a machine that computes the par
     t(p) = t(1) · (f + (1 − f) · p)
 
 where f is the fraction of a whole step that does not shrink. It is measured by comparing a whole
-step with the divided steps after it. t(1) follows the latest steps, since speeds drift.
+step with the divided steps after it. t(1) follows the latest steps, since speeds drift. In a job
+without whole steps, f counts as 0.
 """
 
 from __future__ import annotations
@@ -28,6 +29,9 @@ COMPARED_STEPS = 5
 NOISE = 0.4
 """New shares must gain ``WORTHWHILE + NOISE / timed steps`` of a step's time."""
 
+RECOVERED = 2 / 3
+"""A machine has recovered if it needs less than this fraction of the expected time."""
+
 
 class Timing(NamedTuple):
     """The median seconds of consecutive steps in which a machine has computed the same part."""
@@ -38,22 +42,33 @@ class Timing(NamedTuple):
 
 
 class MachineTimes:
-    """One machine's latest steps."""
+    """One machine's latest steps.
+
+    Attributes:
+        part: the fraction of a step that it has computed in them.
+    """
 
     def __init__(self) -> None:
-        self._part = 0.0
+        self.part = 0.0
         self._seconds: deque[float] = deque(maxlen=MOST_STEPS)
         self._fixed: deque[list[float]] = deque(maxlen=3)  # the values of f after each whole step
         self._whole = 0.0
+        self._first_seconds = 0.0  # for this part
+        self._least_seconds = 0.0  # for this part, at the speed that it had before
         self._to_compare = 0
 
     def add(self, timing: Timing) -> None:
         """Note further steps."""
         part, seconds, steps = timing
-        if part != self._part:
-            self._part = part
+        if part != self.part:
+            before = median_low(self._seconds) if self.steps else 0.0
+            self._least_seconds = before * part / max(part, self.part)
+            self.part = part
             self._seconds.clear()
+            self._first_seconds = 0.0
         self._seconds.extend([seconds] * steps)
+        if self.steps and not self._first_seconds:
+            self._first_seconds = median_low(self._seconds)
         if part == 1:
             self._whole = median_low(self._seconds)
             self._to_compare = COMPARED_STEPS
@@ -66,7 +81,13 @@ class MachineTimes:
     @property
     def steps(self) -> int:
         """The number of steps behind ``seconds``; 0 while they are too few."""
-        return len(self._seconds) if self._part == 1 or len(self._seconds) >= FEWEST_STEPS else 0
+        return len(self._seconds) if self.part == 1 or len(self._seconds) >= FEWEST_STEPS else 0
+
+    @property
+    def has_recovered(self) -> bool:
+        """Whether it has become much faster than when its present part was chosen."""
+        expected = max(self._first_seconds, self._least_seconds)
+        return bool(self.steps) and median_low(self._seconds) < RECOVERED * expected
 
     @property
     def knows_fixed_cost(self) -> bool:
@@ -82,7 +103,7 @@ class MachineTimes:
 
     def seconds(self, part: float) -> float:
         """Return t(p)."""
-        return median_low(self._seconds) * self.fraction(part) / self.fraction(self._part)
+        return median_low(self._seconds) * self.fraction(part) / self.fraction(self.part)
 
 
 class SpeedMeter:
@@ -98,7 +119,7 @@ class SpeedMeter:
         if not steps:
             return present
         best = replace(present, speeds=present.parts | _level_parts(times, present.parts))
-        equal = replace(present, speeds={m: shape.ranks for m, shape in present.shapes.items()})
+        equal = present.with_equal_speeds()
         before, after, if_equal = (
             [one.seconds(division.parts[machine]) for machine, one in times.items()]
             for division in (present, best, equal)

@@ -115,7 +115,7 @@ class StepDivision:
         interleaved: whether a machine deals single rows to its ranks in turn, as PyTorch's
             ``DistributedSampler`` does, and not whole batches, as Accelerate does.
         may_divide_passes: whether the program can leave passes out.
-        is_whole: whether every machine computes the whole step, so that it can be timed.
+        is_whole: whether every machine computes the whole step, to time it or for want of rows.
         caps: the most rows of each, if single ranks divide a batch that no machine would compute
             alone. Their shares need not be even, and one that is lost keeps its share.
 
@@ -168,6 +168,21 @@ class StepDivision:
         """Whether some machine's share cannot become smaller."""
         return min(self.shares.values()) <= self._least
 
+    @property
+    def has_single_rows(self) -> bool:
+        """Whether some GPU gets only one row of each batch."""
+        is_divided = not (self.divides_passes or self.is_whole) and len(self.shapes) > 1
+        return is_divided and self._units_of(self._devices) < LEAST * len(self.shapes)
+
+    def with_rows_for_all_gpus(self) -> StepDivision:
+        """Return it as a whole step if its shares would leave a GPU of ``DataParallel`` empty."""
+        has_too_few = self.units < len(self.shapes) <= self._units_of(1)
+        return replace(self, is_whole=True) if has_too_few else self
+
+    def with_equal_speeds(self) -> StepDivision:
+        """Return the division if all ranks are equally fast."""
+        return replace(self, speeds={machine: one.ranks for machine, one in self.shapes.items()})
+
     def among(self, machines: Collection[int]) -> StepDivision:
         """Return the division when only these machines are left."""
         if self.caps or self.shapes.keys() == set(machines):
@@ -176,24 +191,21 @@ class StepDivision:
 
     # Messages ----------------------------------------------------------------------------------
 
-    def require_divisible(self, to_divide_passes: str, has_batch_norm: bool = False) -> None:
+    def require_divisible(self, to_divide_passes: str) -> None:
         """Raise ConfigError if a full step is too small for the machines.
 
         Args:
             to_divide_passes: the advice, with ``{}`` for the number of machines.
-            has_batch_norm: whether the model needs two rows on each GPU.
         """
         machines = len(self.shapes)
-        rows = LEAST if has_batch_norm else 1
-        is_trivial = self.divides_passes or self.is_whole or machines == 1
-        if is_trivial or self._units_of(self._devices) >= rows * machines:
+        if self.is_whole or self.units >= machines:
             return
         described = " and ".join(sorted({f"{shape}" for shape in self.shapes.values()}))
-        needed = "two rows of every batch, for batch norm" if rows > 1 else "a row of every batch"
         raise ConfigError(
             f"a step of {described} cannot be divided among {machines} machines, since each GPU "
-            f"needs {needed}. Raise the batch size, {to_divide_passes.format(machines)}, use fewer "
-            f"machines, or leave out {NAME}, so that each machine has a batch of its own."
+            "needs a row of every batch. Raise the batch size, "
+            f"{to_divide_passes.format(machines)}, use fewer machines, or leave out {NAME}, so "
+            "that each machine has a batch of its own."
         )
 
     def describe(self, machine: int) -> str:
@@ -203,21 +215,33 @@ class StepDivision:
         if len(self.shapes) == 1:
             return f"A step has {step}."
         if self.units < len(self.shapes):
-            return f"Every machine computes all {step}: their batch sizes have no common divisor."
+            cause = "their batch sizes have no common divisor"
+            if self._units_of(1) >= len(self.shapes):
+                cause = "a part of a batch would have fewer rows than a machine has GPUs"
+            return f"Every machine computes all {step}, so the job gains nothing: {cause}."
         divided = f"its {shape.passes} passes" if self.divides_passes else "the rows of each batch"
         return f"A step has {step}, as on one machine, and the machines divide {divided}."
 
-    def assumption(self, to_divide_passes: str) -> str:
+    def assumption(self, to_divide_passes: str, has_batch_norm: bool = False) -> str:
         """Return the warning for a loss that is not known; empty unless rows are divided."""
-        if self.divides_passes or len(self.shapes) == 1:
+        machines = len(self.shapes)
+        if self.divides_passes or self.is_whole or machines == 1:
             return ""
-        return (
+        growth = "; a step then has more rows" if self._units_of_passes < machines else ""
+        text = (
             f"{NAME} divides the rows of each batch, which is right only if the loss is a "
             "mean over independent rows. A summed loss, class weights, ignored labels, Dice, "
             "mixup, triplets, in-batch negatives and batch norm give another gradient than on one "
-            f"machine. For these, {to_divide_passes.format(len(self.shapes))}, so that machines "
-            "take whole batches; a step then has more rows. Or leave the option out."
+            f"machine. For these, {to_divide_passes.format(machines)}, so that machines take whole "
+            f"batches{growth}. Or leave the option out."
         )
+        if has_batch_norm and self.has_single_rows:
+            text += (
+                " Here a GPU gets a single row. A batch norm layer in training mode then fails "
+                "(Expected more than 1 value per channel), unless its input has several positions, "
+                "as an image has."
+            )
+        return text
 
     # A rank's pieces ---------------------------------------------------------------------------
 

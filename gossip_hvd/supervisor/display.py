@@ -57,6 +57,8 @@ def end_line(totals: Status) -> str:
         alone = f"about {duration(totals['seconds_alone'])}"
         if not totals["same_batch"]:
             alone = f"at most {alone} for these samples"
+        elif totals.get("is_upper_bound"):
+            alone = f"at most {alone}"
         line += f" (one machine: {alone})."
     if away := totals.get("longest_away"):
         line += f" A machine was away for {duration(away)} in all."

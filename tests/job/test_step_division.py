@@ -77,13 +77,15 @@ def test_shares_are_even_and_multiples_of_the_gpus_if_the_batch_is(size, devices
             assert all(one.is_repeated or len(one.rows) >= 2 * devices for one in pieces)
 
 
-def test_too_few_rows_for_batch_norm_or_for_the_gpus_are_refused():
-    two_machines(StepShape(1, 3, 1)).require_divisible("")
-    two_machines(StepShape(1, 2, 2)).require_divisible("", has_batch_norm=True)
-    with pytest.raises(ConfigError, match=r"for batch norm.*accumulate 2"):
-        two_machines(StepShape(1, 3, 1)).require_divisible("accumulate {}", has_batch_norm=True)
-    with pytest.raises(ConfigError, match="a batch of 4 for 4 GPUs"):
-        two_machines(StepShape(1, 4, 1, 4)).require_divisible("")
+def test_too_few_rows_for_batch_norm_or_for_the_gpus_are_named():
+    for size, has_batch_norm in itertools.product((3, 4), (False, True)):
+        warning = two_machines(StepShape(1, size, 1)).assumption("", has_batch_norm)
+        assert ("1 value per channel" in warning) == (has_batch_norm and size == 3)
+    whole = two_machines(StepShape(1, 4, 1, 4)).with_rows_for_all_gpus()
+    whole.require_divisible("")
+    assert whole.pieces(0, [4]) == [(0, None, 0.5)]
+    assert "gains nothing: a part of a batch would have fewer rows" in whole.describe(0)
+    assert not two_machines(StepShape(1, 8, 1, 4)).with_rows_for_all_gpus().is_whole
 
 
 def follow(slowness, fixed=0.03, noise=0.0):

@@ -85,7 +85,7 @@ def accelerated(machine, options, *, size, passes, reduction="mean", skip=0, wor
     model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 0.005))
     loader = DataLoader(DATA, size, num_workers=workers * machine)
     if options:
-        loader = prepare_divided(accelerator, loader, same_batch=True)
+        loader = prepare_divided(accelerator, loader, same_batch=True, divide_passes=True)
         attach(accelerator, model, optimizer, **options)
     else:
         loader = accelerator.prepare(loader)
@@ -131,6 +131,7 @@ def case_accelerate_divides_rows_if_the_loop_counts_its_batches():
 
 def case_shares_follow_the_steps_although_workers_prefetch():
     def program(machine):
+        os.environ["GOSSIP_HVD_WHOLE_BATCHES"] = "always"
         clock = VirtualClock()
 
         def compute(machine, step, rows):
@@ -138,7 +139,11 @@ def case_shares_follow_the_steps_although_workers_prefetch():
 
         train(machine, steps=23, workers=1, each_pass=compute)
 
-    job = alone_and_job(program, repeated=[3])
+    alone, job = run_job(program, machines=1), run_job(program)
+    require([*alone, *job], [0, 0, 0])
+    require_same_weights(alone, job)
+    assert not wrong_steps(alone, job)
+    assert 16 in shares_of(job[1]).values()  # a whole step
     assert [shares_of(job[1])[step] for step in (0, 22)] == [8, 4], shares_of(job[1])
 
 

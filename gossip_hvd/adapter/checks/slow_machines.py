@@ -171,7 +171,7 @@ class SlowMachines:
             rank = self._session.data_shard[0]
             samples = self._shares[rank] if rank < len(self._shares) else None
             about: dict[str, Any] = {"samples": samples}
-            if (step := weight.step) is not None:
+            if (step := weight.step) is not None and step.times_whole_steps:
                 about["whole_seconds"] = (
                     step.fraction and measured["compute_seconds"] / step.fraction
                 )

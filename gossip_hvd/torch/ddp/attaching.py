@@ -101,7 +101,9 @@ def attach(
     whole = models[""] if "" in models else torch.nn.ModuleDict(models)
     current.sample_weight.step = None
     current.sample_weight.has_computed_whole = False
-    current.sample_weight.has_batch_norm = any(map(_is_trained_batch_norm, whole.modules()))
+    norms = [*filter(_is_trained_batch_norm, whole.modules())]
+    current.sample_weight.has_batch_norm = bool(norms)
+    current.sample_weight.needs_two_rows = any(isinstance(m, torch.nn.BatchNorm1d) for m in norms)
     dtensors.reshard(dtensors.fsdp_modules())
     offered: list[tuple[str, torch.Tensor]] = [*whole.named_parameters()]
     known = {p for _, p in offered}

@@ -6,7 +6,7 @@ Wherever a step has a fixed size, ``job/step_division.py`` says who computes wha
 Samplers divide an epoch of indices, all by the functions of ``epochs.py``:
 
 - ``batch_sampler.py`` keeps each machine's batch, and ``balanced.py`` and ``same_batch_sampler.py``
-  a global one, whose shares follow measured speeds.
+  a global one, whose shares follow measured speeds. ``short_step.py`` divides an epoch's last step.
 - ``job/shares.py`` cuts an epoch, and ``adapter/speeds.py`` lets the ranks agree on that.
 
 Under a trainer, ``same_batch`` divides the batches that any loader makes for one machine:

@@ -41,6 +41,7 @@ from gossip_hvd.torch.core.data.random_state import RandomState, noise_key
 from gossip_hvd.torch.core.data.row_check import SEED_ADVICE, RowCheck, RowHashes, sum_hashes
 from gossip_hvd.torch.core.data.step_reader import Source, StepReader
 from gossip_hvd.torch.core.data.step_weights import LoadedStep, Report, Step, own_passes
+from gossip_hvd.torch.core.device.cuda import has_room_for
 
 
 class Introduction(NamedTuple):
@@ -183,17 +184,21 @@ class SameBatch:
         source = self._source
         shapes = {machine: StepShape(*one.shape) for machine, one in machines.items()}
         division = StepDivision(shapes, _first_speeds(machines), source.interleaved)
+        division = division.with_rows_for_all_gpus()
         if self._joins != self._session.joins or shapes != self.division.shapes:
             self._joins = self._session.joins
             self._check = RowCheck()
             is_declared = any(one.declared_speed for one in machines.values())
-            self._planner = StepPlanner(division, self._machine, follows_speeds=not is_declared)
+            self._planner = StepPlanner(
+                division, self._machine, follows_speeds=not is_declared, has_room_for=has_room_for
+            )
             self._planner.measure_whole_steps(after=0)
         advice = f"set {source.accumulation_name} to at least {{}}"
         has_batch_norm = self._session.sample_weight.has_batch_norm
-        division.require_divisible(advice, has_batch_norm)
+        division.require_divisible(advice)
         is_assumed = has_batch_norm or not source.allows_dividing_rows
-        if is_assumed and not self._has_warned and (warning := division.assumption(advice)):
+        warning = division.assumption(advice, has_batch_norm)
+        if warning and is_assumed and not self._has_warned:
             self._has_warned = True
             screen.warn_on_each_machine(warning)
 
@@ -292,7 +297,8 @@ class SameBatch:
         return self._report(step, step_planner.working_seconds() - began)
 
     def _report(self, step: LoadedStep, seconds: float) -> _ReportedStep:
-        report = self._reader.report_on(step, self._planner.take_timings())
+        planner = self._planner
+        report = self._reader.report_on(step, planner.take_timings(), planner.fits_whole)
         return _ReportedStep(step, Gathering(report), seconds)
 
     def _read_reports(self, loaded: _ReportedStep) -> dict[int, list[Report]]:

@@ -33,12 +33,16 @@ from gossip_hvd.job.step_division import (
 from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
 from gossip_hvd.torch.core.data.epochs import Order, micro_batches
 from gossip_hvd.torch.core.data.random_state import noise_key, seed_noise
+from gossip_hvd.torch.core.data.short_step import divide_short_step, exceeds_shares
+from gossip_hvd.torch.core.device.cuda import has_room_for
 from gossip_hvd.torch.core.hooks.wrapped import weakly
 
 TO_DIVIDE_PASSES = (
     "accumulate at least {} batches under a trainer, or by accelerator.accumulate in a plain loop "
-    "over prepare_divided"
+    "over prepare_divided with divide_passes=True"
 )
+
+TO_OPT_IN = "call prepare_divided with divide_passes=True"
 
 SAME_PLACES = (
     f"With {NAME}, all machines must take the same batches from the batch sampler. Call set_epoch "
@@ -74,14 +78,14 @@ class Prefetched(NamedTuple):
         machine: the number of its machine's first rank.
         has_met: whether it has been at a meeting before.
         steps, skipped: the unfinished steps that it has yielded, and how many the loop has skipped.
-        may_divide_passes: see ``StepDivision``.
+        counts_batches: whether its loop ends a step by its own count, and so needs all passes.
     """
 
     machine: int
     has_met: bool
     steps: int
     skipped: int
-    may_divide_passes: bool
+    counts_batches: bool
 
 
 class SameBatchSampler(DividedBatchSampler):
@@ -91,6 +95,8 @@ class SameBatchSampler(DividedBatchSampler):
 
     Args:
         passes: the batches of an optimizer step, if the caller can end a step after any of them.
+        divide_passes: whether the machines then divide these also where they could divide rows.
+            The loop gets fewer batches than the sampler's length.
 
     Raises:
         ConfigError: on every rank, if the machines' steps differ in size or cannot be divided.
@@ -98,8 +104,13 @@ class SameBatchSampler(DividedBatchSampler):
 
     _position: _PlannedPosition | None
 
-    def __init__(self, *arguments: Any, passes: int = 0, **options: Any) -> None:
+    def __init__(
+        self, *arguments: Any, passes: int = 0, divide_passes: bool = False, **options: Any
+    ) -> None:
         self._passes = passes
+        self._can_end_steps = bool(passes)
+        self._prefers_passes = bool(divide_passes)
+        self._has_begun = False
         self._has_met = False
         self._counts_batches = not passes
         self._newcomers: set[int] = set()
@@ -125,17 +136,20 @@ class SameBatchSampler(DividedBatchSampler):
             "joins": current.joins,
         }
         common = {"the length of the data set": length, "drop_last": self.drop_last, **common}
+        common["divide_passes"] = self._prefers_passes
         what = f"the batch sampler with {NAME}"
         every = gather_settings(what, common, own, mistake_in(limit, speed))
-        first = _first_division({one["machine"]: one for one in every}, not self._counts_batches)
+        self._machines = {one["machine"]: one for one in every}
+        first = self._choose_division()
+        first.require_divisible(TO_DIVIDE_PASSES)
         self._first = first
         self._planner = PrefetchPlanner(
-            # Only the first pass shows whether the loop lets the caller end its steps.
-            replace(first, is_whole=first.is_whole or first.divides_passes),
+            first,
             self._machine,
             follows_speeds=not any(one["speed"] for one in every),
             window=1,
             advice=SAME_PLACES,
+            has_room_for=has_room_for,
         )
         self._planner.joins = every[0]["joins"]  # A machine that has returned knows of its join.
         self._weight.accumulation_differs |= len({one.passes for one in first.shapes.values()}) > 1
@@ -145,19 +159,41 @@ class SameBatchSampler(DividedBatchSampler):
         self._weight.use(SAMPLER, is_uneven=len(every) > 1)
         alone = Division(length, (limit,) * ranks, self.drop_last, borrows=False)
         self._last_rows = 0 if self.drop_last else length % alone.step_size
-        if not first.divides_passes:
-            self._announce(first)
         return alone
 
+    def _choose_division(self, *, needs_two_rows: bool = False) -> StepDivision:
+        """Divide rows wherever that is possible, since only then does the loop get every batch."""
+        by_rows = _first_division(self._machines, may_divide_passes=False)
+        if not self._can_end_steps:
+            return by_rows
+        by_passes = _first_division(self._machines, may_divide_passes=True)
+        has_enough_rows = _has_rows_for_all_ranks(by_rows.shapes)
+        has_enough_rows &= not (needs_two_rows and by_rows.has_single_rows)
+        return by_passes if self._prefers_passes or not has_enough_rows else by_rows
+
+    def _begin(self) -> None:
+        """Plan the first steps, once; the model is known only when the loop begins."""
+        if self._has_begun:
+            return
+        self._has_begun = True
+        first = self._choose_division(needs_two_rows=self._weight.needs_two_rows)
+        self._first = first
+        # Only the first pass shows whether the loop lets the caller end its steps.
+        self._planner.plan(replace(first, is_whole=first.is_whole or first.divides_passes), 0)
+        if not first.divides_passes:
+            self._announce(first)
+
     def _announce(self, division: StepDivision) -> None:
-        division.require_divisible(TO_DIVIDE_PASSES, self._weight.has_batch_norm)
+        division.require_divisible(TO_DIVIDE_PASSES)
         text = division.describe(self._machine)
         if division.divides_passes and len(division.shapes) > 1:
             text += " The loop gets only this machine's batches, fewer than len(loader)."
         if self._last_rows:
             text += f" Without drop_last=True, an epoch ends with {self._last_rows} rows."
         screen.tell_at_start("batch", text)
-        screen.warn_on_each_machine(division.assumption(TO_DIVIDE_PASSES))
+        could_opt_in = replace(division, may_divide_passes=not self._counts_batches).divides_passes
+        advice = TO_OPT_IN if could_opt_in else TO_DIVIDE_PASSES
+        screen.warn_on_each_machine(division.assumption(advice, self._weight.has_batch_norm))
 
     # Meetings ----------------------------------------------------------------------------------
 
@@ -173,10 +209,11 @@ class SameBatchSampler(DividedBatchSampler):
 
     def _meet(self, *, skipped: int = 0) -> None:
         """Divide among the machines that take part, from the first step that none has yielded."""
+        self._begin()
         planner = self._planner
         position = self._position
         ahead = position.unfinished_steps if position else 0
-        mine = Prefetched(self._machine, self._has_met, ahead, skipped, not self._counts_batches)
+        mine = Prefetched(self._machine, self._has_met, ahead, skipped, self._counts_batches)
         with session.current().patient():
             machines = Gathering(mine).wait()
         every = [one for ranks in machines.values() for one in ranks]
@@ -191,8 +228,10 @@ class SameBatchSampler(DividedBatchSampler):
             planned.parts.update(dict.fromkeys(self._newcomers, 0.0))
         if self._newcomers:
             random.seed(repr(machines) + f"{session.current().joins}")
-        self._counts_batches = not all(one.may_divide_passes for one in older)
-        division = replace(self._first.among(machines), may_divide_passes=not self._counts_batches)
+        self._counts_batches = any(one.counts_batches for one in older)
+        division = self._first.among(machines)
+        if self._counts_batches:
+            division = replace(division, may_divide_passes=False)
         if self._first.divides_passes and not self._has_met:
             self._announce(division)
         self._has_met = True
@@ -203,7 +242,7 @@ class SameBatchSampler(DividedBatchSampler):
     # Yielding ----------------------------------------------------------------------------------
 
     def _new_position(self, index: int) -> CountedPosition:
-        self._first.require_divisible(TO_DIVIDE_PASSES, self._weight.has_batch_norm)
+        self._begin()
         planner = self._planner
         if self._has_met and self._counts_batches and planner.newest.may_divide_passes:
             divided_passes = planner.newest.divides_passes
@@ -232,6 +271,29 @@ class SameBatchSampler(DividedBatchSampler):
             division = division.among([self._machine])
         rows = order[alone.span(steps[0]).start : alone.span(steps[-1]).stop]
         is_short = len(rows) < division.rows
+        may_split = is_short and not self._weight.needs_two_rows
+        if may_split and exceeds_shares(division, alone, steps):
+            own = divide_short_step(division, alone, order, steps, (self._machine, self._rank))
+        else:
+            own = self._own_passes(division, order, steps, rows)
+        equal = dict.fromkeys(division.parts, 1 / len(division.parts))
+        parts = (equal if division.is_whole else division.parts) | dict.fromkeys(absent, 0.0)
+        place = f"{zlib.crc32(rows.tobytes())} {parts}"
+        for nth, (_, share) in enumerate(own):
+            ends_step = nth == len(own) - 1
+            planned = PlannedPass(
+                position.steps, division, parts, share, place, ends_step, is_short
+            )
+            position.planned[position.fetched + nth] = planned
+        position.steps += 1
+        return [batch for batch, _ in own]
+
+    def _own_passes(
+        self, division: StepDivision, order: Order, steps: range, rows: Order
+    ) -> list[tuple[list[int], float]]:
+        """Return this rank's batches of a step's rows, each with ``PlannedPass.share``."""
+        alone = self.division
+        is_short = len(rows) < division.rows
         if is_short:
             batches = [*micro_batches(order, steps, lambda _: alone, self._rank, self.batch_size)]
         else:
@@ -239,18 +301,7 @@ class SameBatchSampler(DividedBatchSampler):
         everyone = [range(len(alone.ranks))]
         weights = [weight for step in steps for weight in alone.weights(step, self._rank, everyone)]
         pieces = division.pieces(self._machine, [*map(len, batches)], is_last=is_short)
-        equal = dict.fromkeys(division.parts, 1 / len(division.parts))
-        parts = (equal if division.is_whole else division.parts) | dict.fromkeys(absent, 0.0)
-        place = f"{zlib.crc32(rows.tobytes())} {parts}"
-        for index, piece in enumerate(pieces, position.fetched):
-            share = weights[piece.number] * piece.part
-            ends_step = piece is pieces[-1]
-            planned = PlannedPass(
-                position.steps, division, parts, share, place, ends_step, is_short
-            )
-            position.planned[index] = planned
-        position.steps += 1
-        return [piece.select(batches[piece.number]) for piece in pieces]
+        return [(one.select(batches[one.number]), weights[one.number] * one.part) for one in pieces]
 
     # Training ----------------------------------------------------------------------------------
 
@@ -272,10 +323,13 @@ class SameBatchSampler(DividedBatchSampler):
             self._counts_batches |= not is_usual
             skipped = position.fetched - position.done - lookahead
             self._meet(skipped=skipped // self._passes if skipped > 1 else 0)
-        if self._passes == 1 or not self._planner.newest.may_divide_passes:
+        may_divide_passes = self._planner.newest.may_divide_passes
+        if self._passes == 1 or (self._counts_batches and not may_divide_passes):
+            return None
+        position.batch = position.done
+        if not may_divide_passes:
             return None
         self._planner.ahead = max(self._planner.ahead, lookahead)  # A share may become one pass.
-        position.batch = position.done
         return position.planned[position.done].ends_step
 
     def _end_pass(self, position: _PlannedPosition, planned: PlannedPass) -> None:
@@ -374,7 +428,17 @@ class _PlannedPosition(CountedPosition):
         return self.planned.get(index) or self.planned[self.fetched - 1]
 
 
-def _first_division(machines: Mapping[int, Any], may_divide_passes: bool) -> StepDivision:
+def _has_rows_for_all_ranks(shapes: Mapping[int, StepShape]) -> bool:
+    """Return whether every rank of the job can have rows of every batch, in one proportion."""
+    passes = math.lcm(*(shape.passes for shape in shapes.values()))
+    ranks = sum(shape.ranks for shape in shapes.values())
+    return all(
+        shape.rows >= passes * ranks and shape.rows % (passes * shape.ranks) == 0
+        for shape in shapes.values()
+    )
+
+
+def _first_division(machines: Mapping[int, Any], *, may_divide_passes: bool) -> StepDivision:
     """Return the division by the settings that the machines have gathered."""
     shapes = {machine: StepShape(*one["shape"]) for machine, one in machines.items()}
     names = [f"machine {number}" for number in range(len(shapes))]

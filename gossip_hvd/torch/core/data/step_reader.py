@@ -108,7 +108,7 @@ class StepReader:
             batches = self._source.rows.load(chosen, self._indices(divisions, self.position + 1))
         return LoadedStep(division, self._machine, pieces, batches)
 
-    def report_on(self, step: LoadedStep, timings: list[Timing]) -> Report:
+    def report_on(self, step: LoadedStep, timings: list[Timing], fits_whole: bool) -> Report:
         """Describe the next step, with the times of earlier ones; see ``Report``."""
         passes = self.passes(self.position)
         counts = []
@@ -122,6 +122,7 @@ class StepReader:
             counts,
             self._count_items(step),
             timings,
+            fits_whole,
         )
 
     def _count_items(self, step: LoadedStep) -> float | None:

@@ -44,6 +44,7 @@ class Report(NamedTuple):
         counts: the tokens, or else the rows, of each of its pieces.
         items: the result of ``Source.count_items``.
         timings: of its latest steps.
+        fits_whole: see ``StepPlanner``.
     """
 
     machine: int
@@ -52,6 +53,7 @@ class Report(NamedTuple):
     counts: list[int]
     items: float | None
     timings: list[Timing]
+    fits_whole: bool
 
 
 class OwnPass(NamedTuple):

@@ -15,6 +15,33 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 
 
+def capacity_of(device: torch.device) -> int:
+    """Return the bytes that this process has on a GPU or can still get."""
+    free, total = torch.cuda.mem_get_info(device)
+    capacity: int = free + torch.cuda.memory_reserved(device)
+    if hasattr(torch.cuda, "get_per_process_memory_fraction"):  # since PyTorch 2.6
+        allowed = total * torch.cuda.get_per_process_memory_fraction(device)
+        capacity = min(capacity, int(allowed))
+    return capacity
+
+
+def has_room_for(growth: float) -> bool:
+    """Return whether this process's GPUs could hold so many times the activations of its peak.
+
+    It is false without a GPU: on the host, a wrong guess would get the process killed. The peak is
+    that of reserved memory, which stays when a program resets the statistics.
+    """
+    if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        return False
+    devices = [torch.device("cuda", index) for index in range(torch.cuda.device_count())]
+    fits = []
+    for device in devices:
+        if peak := torch.cuda.max_memory_reserved(device):
+            resident = torch.cuda.memory_allocated(device)
+            fits.append(resident + growth * (peak - resident) <= capacity_of(device))
+    return bool(fits) and all(fits)
+
+
 class Streams:
     """The two streams that rounds use on one GPU: the program's current one, and a side stream."""
 
@@ -69,12 +96,7 @@ class Streams:
 
     def capacity(self) -> int:
         """Return the bytes that this process has on the GPU or can still get."""
-        free, total = torch.cuda.mem_get_info(self.device)
-        capacity: int = free + torch.cuda.memory_reserved(self.device)
-        if hasattr(torch.cuda, "get_per_process_memory_fraction"):  # since PyTorch 2.6
-            allowed = total * torch.cuda.get_per_process_memory_fraction(self.device)
-            capacity = min(capacity, int(allowed))
-        return capacity
+        return capacity_of(self.device)
 
     def allocated(self) -> int:
         """Return the bytes of all tensors on the GPU."""

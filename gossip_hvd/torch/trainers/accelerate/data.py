@@ -84,13 +84,14 @@ def prepare_divided(
     seed: int = 0,
     speed: float | None = None,
     same_batch: bool | None = None,
+    divide_passes: bool = False,
 ) -> Any:
     """Prepare a training loader for machines that differ in batch size, accumulation or speed.
 
     All ranks call it, in place of ``accelerator.prepare(loader)``. All then take equally many
     optimizer steps, every sample counts once in an epoch, and gradients are weighted by their
     samples. The result's length is the number of this rank's batches. With ``same_batch`` it is
-    that of one machine, but a loop with ``accelerator.accumulate`` gets only this machine's passes.
+    that of one machine, and the loop gets some rows of every batch, unless passes are divided.
 
     Args:
         accelerator: its ``gradient_accumulation_steps`` are this rank's.
@@ -99,6 +100,9 @@ def prepare_divided(
         speed: of this rank, where one that declares none has 1; by default ``GOSSIP_HVD_SPEED``.
         same_batch: whether a step has the samples that it would have on one machine, which the
             machines divide by their speeds; by default whether ``run`` has that option.
+        divide_passes: with ``same_batch``, whether the machines take whole batches of a loop with
+            ``accelerator.accumulate``, as they do anyway if a batch has too few rows. That is right
+            for any loss, but the loop gets only this machine's batches, fewer than its length.
 
     Returns:
         A loader that puts its batches on the accelerator's device.
@@ -127,7 +131,7 @@ def prepare_divided(
     accumulation = accelerator.gradient_accumulation_steps
     options: dict[str, Any] = {}
     if wants_same_batch(same_batch):
-        options["passes"] = accumulation
+        options = {"passes": accumulation, "divide_passes": divide_passes}
         every = session.current().gather_for_job("the accumulation", accumulation)
         if len(set(every)) == 1:  # Each batch is divided by itself, so a short step stays short.
             accumulation = 1
