@@ -33,7 +33,7 @@ SETUP = $(ANY_PYTHON) tools/setup_env.py --python "$(PYTHON)" --frameworks "$(FR
 	--device "$(DEVICE)" --versions "$(VERSIONS)" --mpi "$(MPI)"
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-keras test test-quick test-rest test-all test-floor test-ddp test-programs test-gpu bundle test-links test-slurm soak churn rough papers headline results matrix lint docs clean
+.PHONY: help setup demo demo-keras test test-quick test-rest test-all test-floor test-ddp test-programs test-gpu bundle test-links test-slurm test-ucx soak churn rough papers headline results matrix lint docs clean
 
 help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*  ## /\1\t/p' $(MAKEFILE_LIST) | expand -t 12
@@ -105,6 +105,9 @@ test-links: setup  ## the faults of links too, on hosts of their own; needs root
 
 test-slurm: setup  ## the job scripts of examples/clusters on a real Slurm; needs root and Debian's Slurm; ARGS=
 	$(IN_VENV) GOSSIP_TESTS=slurm GOSSIP_TESTS_SLOWER=$(SLOWER) .venv/bin/python -m pytest tests/project/test_slurm.py $(ARGS)
+
+test-ucx: setup  ## the transport's tests over UCX, with conda-forge's Open MPI; needs micromamba; ARGS=
+	@GOSSIP_TESTS_SLOWER=$(SLOWER) .venv/bin/python tools/over_ucx.py $(ARGS)
 
 soak: setup  ## a thousand seeded runs with faults of every method, and 10,000 steps of real ranks
 	$(IN_VENV) .venv/bin/python tests/helpers/soak.py $(ARGS)

@@ -25,7 +25,7 @@ ENVIRONMENTS = ("build/matrix", "build/bundle")
 BUILT = (
     *ENVIRONMENTS,
     *("build/lib", "build/bdist.*", "build/gpu", "build/peers"),
-    *("build/docs-env", "build/site"),
+    *("build/docs-env", "build/site", "build/ucx-env", "build/ucx-env.log"),
     *("dist/gossip_hvd-*", "gossip_hvd.egg-info"),
 )
 """What a clone's commands write beside its environment. Other files there are the user's."""

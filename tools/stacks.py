@@ -11,6 +11,7 @@ import json
 import re
 import shutil
 import zipfile
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -103,17 +104,22 @@ def make(stack: Stack, folder: Path) -> Environment:
 
 def from_conda_forge(stack: Stack, environment: Environment) -> None:
     """Install Python, NumPy, MPI and PyTorch."""
-    program = next(filter(shutil.which, ("micromamba", "mamba", "conda")), None)
-    if program is None:
-        raise SetupError("these environments come from conda-forge: install micromamba or conda.")
     wanted = [f"python={stack.python}", f"numpy={stack.numpy}", f"mpi4py={stack.mpi4py}", *CONDA]
     wanted += [f"{stack.mpi}.*=h*"]  # Builds named external_* expect the machine's own MPI.
     wanted += [f"pytorch={stack.torch}.*=cpu_generic*"] if stack.torch else []
+    conda_install(environment, wanted)
+
+
+def conda_install(environment: Environment, wanted: Sequence[str]) -> None:
+    """Install packages of conda-forge, and create the environment if it is new."""
+    program = next(filter(shutil.which, ("micromamba", "mamba", "conda")), None)
+    if program is None:
+        raise SetupError("these environments come from conda-forge: install micromamba or conda.")
     verb = "install" if (environment.folder / "conda-meta").exists() else "create"
     options = ["--yes", "--override-channels", "--channel", "conda-forge"]
     run_logged(
         [program, verb, *options, "--prefix", f"{environment.folder}", *wanted],
-        log=environment.folder.with_name(f"{stack.name}.log"),
+        log=environment.folder.with_name(f"{environment.folder.name}.log"),
     )
 
 
