@@ -429,9 +429,8 @@ class Engine:
 
     @property
     def least_wait(self) -> RoundTimes | None:
-        """The times of the recent round that has waited least; None if a tuner times the rounds."""
-        times = () if self.tuner else self._timer.times
-        return min(times, key=lambda one: one.waited, default=None)
+        """The recent rounds' times without late peers; None if a tuner times the rounds."""
+        return None if self.tuner else self._timer.least_wait()
 
     def gain_of_auto(self, times: RoundTimes) -> str:
         """Say what ``recipe="auto"`` would gain if the link causes this wait; empty if nothing."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable
+from statistics import median
 from typing import NamedTuple
 
 from gossip_hvd.engine.flight import Flight
@@ -59,6 +60,15 @@ class RoundTimer:
         hidden = began - first if first is not None and self._overlaps else 0.0
         self.times.append(RoundTimes(began - self._ended, now - began, hidden))
         self._ended, self._first_gradient = now, None
+
+    def least_wait(self) -> RoundTimes | None:
+        """Return the usual times, with the wait of the shortest exchange; None before a round."""
+        if not self.times:
+            return None
+        compute, _, hidden = map(median, zip(*self.times, strict=True))
+        # After a slow backward pass the wait is short, but the exchange is not.
+        exchange = min(one.hidden + one.waited for one in self.times)
+        return RoundTimes(compute, max(0.0, exchange - hidden), hidden)
 
     def resume(self) -> None:
         """Leave the time since the last round out of the next one's computation."""

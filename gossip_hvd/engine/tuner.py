@@ -144,7 +144,7 @@ class AutoTuner:
 
     def timed(self, rounds: RoundRunner, number: int, round_: Steps) -> Steps:
         """Run a round that is due, and review the choice after it if that is due too."""
-        if rounds.method != self._method:  # A return would lose the late part of the gradients.
+        if rounds.method.reduces_late(rounds.timing):  # A return would lose its late gradients.
             yield from round_
             return
         self._rounds_to_review -= 1

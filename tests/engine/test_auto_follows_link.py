@@ -12,7 +12,7 @@ from gossip_hvd.engine import dry_run
 from gossip_hvd.engine.choice import Choice
 from gossip_hvd.engine.state import checked, plain_state, set_state
 from gossip_hvd.engine.tuner import ONLY_SPARSE, TRIAL
-from gossip_hvd.methods import LocalSGD, Schedule
+from gossip_hvd.methods import LocalSGD, Schedule, method_of
 from gossip_hvd.topology.nodes import Cluster
 
 DEFAULT = "backward", None
@@ -34,10 +34,9 @@ def test_on_a_fast_link_it_has_the_values_of_the_default_and_makes_no_dry_run(mo
     [
         (0.3, {}, "timing='backward', wire_dtype='int8'"),
         (0.7, {}, "timing='backward', wire_dtype='int4'"),  # A delay would be as fast.
-        (0.9, {"overlaps": False, "asked": Choice("atc", "auto")}, "timing='blocking', wire_"),
+        (0.9, {"overlaps": False, "asked": Choice("atc", "auto")}, "'blocking', wire_dtype='int4"),
         (1.6, {"overlaps": False}, "timing='delayed', wire_dtype='int4'"),
         (0.01, {"round_trip": 0.24}, "timing='delayed' from"),
-        (0.3, {"method": "rounded_allreduce", "round_trip": 0.2, "compute": 0.1}, "timing='b"),
     ],
 )
 def test_it_takes_fewer_bits_before_a_delay_and_names_the_options(transfer, more, typed):
@@ -46,7 +45,7 @@ def test_it_takes_fewer_bits_before_a_delay_and_names_the_options(transfer, more
     job.train(7)
     assert typed in job.said[0]
     assert len(job.said) == 1
-    assert job.step_seconds() < (0.9 if job.changes else 1.1) * before
+    assert job.step_seconds() < 0.9 * before
 
 
 def test_nodes_of_different_sizes_change_together_and_keep_the_mean():
@@ -94,7 +93,7 @@ def test_it_follows_a_link_that_becomes_slow_and_fast_again():
 
 def test_a_link_that_wavers_around_a_threshold_changes_the_choice_once():
     job = TunedJob(0.6, cluster=2, compute=0.2).train(TRIAL)
-    for transfer in (0.5, 0.65) * 6:
+    for transfer in (0.5, 0.65) * 4:
         job.set_transfer(transfer)
         job.train(TRIAL)
     assert len(job.changes) == 1
@@ -135,11 +134,19 @@ def test_with_staleness_it_chooses_the_bits():
     assert job.train(2 * TRIAL + 2).choice == ("delayed", "int8")
 
 
-def test_a_slow_all_reduce_is_delayed_and_stays_so():
-    job = TunedJob(0.6, method="rounded_allreduce", overlaps=False, cluster=2).train(TRIAL + 1)
-    assert "method='split_allreduce', bits=4, timing='delayed' from round 8" in job.said[0]
+@pytest.mark.parametrize("method", ["rounded_allreduce", "split_allreduce"])
+def test_a_slow_all_reduce_is_delayed_and_stays_so(method):
+    job = TunedJob(1.5, method=method, overlaps=False, cluster=2).train(TRIAL + 1)
+    named = "method='split_allreduce', bits=4, " * (method != "split_allreduce")
+    assert f"chosen {named}timing='delayed' from round 8" in job.said[0]
     job.set_transfer(0.001)
     assert job.train(3 * TRIAL).choice == ("delayed", None)
+
+
+def test_a_method_that_mixes_rarely_is_judged_by_the_rounds_that_do():
+    job = TunedJob(3.0, cluster=2, compute=0.3, method=method_of("noloco", period=5))
+    assert job.train(5 * TRIAL).choice == ("delayed", "int4")
+    assert len(job.changes) == 1
 
 
 def test_exact_means_leave_nothing_to_choose():

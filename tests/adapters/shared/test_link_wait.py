@@ -11,6 +11,7 @@ from tuned_job import POLL_INTERVAL, TunedJob
 
 from gossip_hvd.adapter.checks.link_wait import LinkWait
 from gossip_hvd.engine.choice import Choice
+from gossip_hvd.engine.round_timer import RoundTimer, RoundTimes
 
 DEFAULT = Choice("backward", None)
 
@@ -32,6 +33,12 @@ def test_the_gain_that_it_names_is_that_of_auto():
     predicted = float(re.search(r"should take (\d+) ms", line)[1]) / 1000
     polls = 7 * POLL_INTERVAL  # Request, data and answer each wait for some.
     assert predicted <= TunedJob(0.7).train(14).step_seconds() <= predicted + polls
+
+
+def test_one_slow_backward_pass_does_not_shorten_the_wait():
+    timer, usual = RoundTimer(), RoundTimes(compute=2.0, waited=4.0, hidden=1.0)
+    timer.times += [RoundTimes(5.0, 1.0, 4.0), usual, usual]
+    assert timer.least_wait() == usual
 
 
 @pytest.mark.parametrize("late", ["always the same", "any"])
