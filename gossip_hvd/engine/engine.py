@@ -317,6 +317,19 @@ class Engine:
         merge = Merge(self.rounds, self._changes, slot, exact=exact, edited=edited)
         yield from self.together(partial(merge.between_nodes, self.replaced), merge.within_node)
 
+    def keep_replica_state(self) -> Callable[[], None]:
+        """Return a function that undoes what ``average`` does to the method's state.
+
+        That is for a caller who puts this node's own weights back before the next round: a merge
+        resets the numbers that belong to them, such as push-sum's weight. Drain the engine first.
+        """
+        state = self.state
+
+        def restore() -> None:
+            self.state = state
+
+        return restore
+
     def before_broadcast(self, *, edited: bool, whole: bool) -> Steps:
         """Finish all rounds before one rank's weights replace the others'; all ranks must call.
 

@@ -29,6 +29,7 @@ SURFACE = {
     # Operations between steps.
     *("poll", "defer", "commit", "run_pending", "drain", "discard", "together", "average"),
     *("before_broadcast", "after_broadcast", "continue_at", "resume", "close", "finish_in_flight"),
+    "keep_replica_state",
     # What it was given.
     *("method", "timing", "backward", "staleness", "membership", "layout", "memory", "record"),
     *("cluster", "rank", "node_ranks", "siblings", "device"),
@@ -84,6 +85,15 @@ def test_other_folders_keep_to_the_surface():
 )
 def test_a_use_of_a_part_is_found(source):
     assert len(trespasses(source)) == 1
+
+
+def test_no_adapter_assigns_the_state_of_the_method():
+    for folder in ("adapter", "torch", "tensorflow"):
+        for path in (PACKAGE / folder).rglob("*.py"):
+            source = path.read_text()
+            for node in ast.walk(ast.parse(source if "engine.state" in source else "")):
+                if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+                    assert not ast.unparse(node).endswith("engine.state"), path
 
 
 def test_the_surface_exists():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Literal
 
 from gossip_hvd.adapter.variables_front import training_of
@@ -65,7 +66,7 @@ class GossipCallback(Callback):
             raise ConfigError(f"merge={merge!r}: expected 'end', a number of epochs, or None.")
         self.merge, self.restore, self.distance = merge, restore, distance
         self._epoch: int | None = None
-        self._kept: tuple[list[Any], Any] | None = None
+        self._kept: tuple[list[Any], Callable[[], None]] | None = None
         self._before = (0, 0, 0.0)
         self._distance: float | None = None
         self._merged = b""
@@ -88,15 +89,15 @@ class GossipCallback(Callback):
             self._measure()
             if self.restore:
                 self.model.optimizer.gossip.drain()
-                # The average resets the method's own numbers, such as push-sum's weight.
-                state = training_of(self.model.optimizer.gossip).model.engine.state
-                self._kept = values_of(self._replica()), state
+                engine = training_of(self.model.optimizer.gossip).model.engine
+                self._kept = values_of(self._replica()), engine.keep_replica_state()
             average_variables(self.model.weights)
 
     def on_test_end(self, logs: dict[str, Any] | None = None) -> None:
         """Restore the replicas, if ``restore`` is set."""
         if self._kept is not None:
-            kept, training_of(self.model.optimizer.gossip).model.engine.state = self._kept
+            kept, restore_state = self._kept
+            restore_state()
             scored[self.model] = values_of(without_tables(self.model.weights))
             assign(self._replica(), kept)
             self.model.optimizer.gossip.merged = False
