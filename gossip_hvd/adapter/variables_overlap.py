@@ -13,43 +13,37 @@ from typing import Any, NamedTuple
 
 from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.trust import Trust
-from gossip_hvd.buffer.layout import Chunk, Layout
+from gossip_hvd.buffer.layout import MIN_BUCKET, Chunk, Layout, bucket_bytes
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.backward import SPIKE, why_it_blocks
 from gossip_hvd.engine.choice import AUTO
+from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import BACKWARD, GRADIENTS, WEIGHTS
 
-SMALLEST_BUCKET, LARGEST_BUCKET = 1 << 16, 1 << 25
-"""Bytes. Each bucket costs a call of Python, which a smaller one does not repay."""
-
-BUCKETS = 8
-"""A bucket is closed when it has this part of the model."""
+LARGEST_BUCKET = 1 << 25
+"""Bytes. This takes the place of ``MAX_BUCKET``, since a bucket costs more under Keras: a call from
+the graph into Python, and for a prediction a call of the optimizer."""
 
 OTHER_LAYOUT = "the job goes on with the segments of an older version's checkpoint"
 
 
 def buckets_of(layout: Layout) -> list[range]:
-    """Cut the fields into runs of neighbours.
+    """Return the fields of each bucket, by the layout's rule with Keras's limit on their size."""
+    return layout.buckets(bucket_bytes(layout.nbytes, LARGEST_BUCKET))
 
-    Backward finishes the first layers last, and nothing hides their transfer. So the first bucket
-    is small, and each further one is as large as all before it, up to a limit.
-    """
-    largest = min(layout.nbytes // BUCKETS, LARGEST_BUCKET)
-    buckets, first = [], 0
-    for field, offset in enumerate(layout.offsets):
-        start = layout.offsets[first]
-        is_full = offset - start >= max(SMALLEST_BUCKET, min(start, largest))
-        if is_full and layout.nbytes - offset >= SMALLEST_BUCKET:
-            buckets.append(range(first, field))
-            first = field
-    return [*buckets, range(first, len(layout.fields))]
+
+def wants_overlap(method: Method, options: EngineOptions) -> bool:
+    """Return whether timing and method let rounds start during backward."""
+    return options.timing in (BACKWARD, AUTO) and not why_it_blocks(method)
 
 
 def can_overlap(model: Model) -> bool:
-    """Return whether timing and method allow it, and the model has more than one bucket."""
-    is_wanted = model.options.timing in (BACKWARD, AUTO) and not why_it_blocks(model.method)
-    return is_wanted and len(buckets_of(model.engine.layout)) > 1
+    """Return whether it is wanted, and more than a bias or the like follows the first bucket."""
+    layout = model.engine.layout
+    later = sum(field.nbytes for field in layout.fields[buckets_of(layout)[0].stop :])
+    return wants_overlap(model.method, model.options) and 2 * later >= MIN_BUCKET
 
 
 class UpdateRule(NamedTuple):

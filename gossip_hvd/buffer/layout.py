@@ -54,6 +54,9 @@ MIN_BUCKET, MAX_BUCKET, FEWEST_BUCKETS = 1 << 17, 1 << 20, 8
 Each bucket costs time in Python, and a large one leaves late. So a model is cut into that many
 buckets, as far as these two limits on their bytes allow."""
 
+BUCKET_GROWTH = 8
+"""A large first bucket is cut after ``MIN_BUCKET`` bytes, after this many times as many, etc."""
+
 STRIPE, STRIPES = 2_000_000, 16
 """In a site the model has up to ``STRIPES`` stripes of ``STRIPE`` bytes or more, and each rank
 carries one range of each. All sites have the same stripes, so a rank has few peers."""
@@ -281,6 +284,25 @@ class Layout:
         """
         return self._grid(self.segments, node_sizes, largest, self._grains(LARGE))
 
+    def buckets(self, nbytes: int, kinds: Sequence[object] | None = None) -> list[range]:
+        """Return the fields of each bucket of about ``nbytes``, in which they travel together.
+
+        Backward finishes the first layers last, and nothing hides their transfer. So a large first
+        bucket is cut further, into parts that grow by the factor ``BUCKET_GROWTH``.
+
+        Args:
+            nbytes: a result of ``bucket_bytes``.
+            kinds: one for each field, if only neighbours of one kind may share a bucket.
+        """
+        count, edges = len(self.fields), (*self.offsets, self.nbytes)
+        sizes = [field.nbytes for field in self.fields]
+        starts = bucket_starts(zip(sizes, kinds or [None] * count, strict=True), nbytes)
+        end, head = min(starts[1:], default=count), MIN_BUCKET
+        while 2 * head < edges[end] and (cut := bisect_left(edges, head)) < end:
+            starts.append(cut)
+            head *= BUCKET_GROWTH
+        return [range(i, j) for i, j in pairwise(sorted({*starts, count}))]
+
     def bucket_grid(
         self,
         node_sizes: Iterable[int],
@@ -297,13 +319,12 @@ class Layout:
         which are at most that far apart.
         """
         segments = [0 if joins_segments else self.segment_at(start) for start in self.offsets]
-        tensors = [(f.nbytes, (f.dtype, s)) for f, s in zip(self.fields, segments, strict=True)]
-        edges, firsts = (*self.offsets, self.nbytes), bucket_starts(tensors, bucket)
-        # Nothing hides the transfer of the first layers, so a large first bucket is cut once more.
-        head, end = bisect_left(edges, MIN_BUCKET), min(firsts[1:], default=len(tensors))
-        if head < end and edges[end] > 2 * MIN_BUCKET:
-            firsts.insert(1, head)
-        buckets = [(edges[i], edges[j], self.fields[i].dtype) for i, j in pairwise([*firsts, -1])]
+        kinds = [(f.dtype, s) for f, s in zip(self.fields, segments, strict=True)]
+        edges = (*self.offsets, self.nbytes)
+        buckets = [
+            (edges[fields.start], edges[fields.stop], self.fields[fields.start].dtype)
+            for fields in self.buckets(bucket, kinds)
+        ]
         spans = [Span(0, self.nbytes)] if joins_segments else self.segments
         chunks = self._grid(spans, node_sizes, largest, buckets, cuts).chunks
         return ChunkGrid(
