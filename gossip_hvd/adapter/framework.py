@@ -50,6 +50,10 @@ class NodeAverage:
     names: tuple[str, ...] = field(default=(), compare=False)
     in_order: bool = field(default=False, compare=False)
 
+    def current_weight(self) -> float:
+        """Return the factor for this rank's own gradients in the step that runs now."""
+        return self.weight * (self.changing() if self.changing else 1.0)
+
 
 ABSENT, SPARSE, DENSE = 0, 1, 2
 """Kinds of gradients; if ranks differ, the highest is used."""

@@ -147,10 +147,10 @@ def _average_sparse(gradient: Any, how: NodeAverage, name: str) -> Any:
 
 def _weight(how: NodeAverage) -> Any:
     """The factor for this rank's own gradients; a graph reads one that changes in every run."""
-    if (changing := how.changing) is None:
-        return np.float64(how.weight)
+    if how.changing is None:
+        return np.float64(how.current_weight())
     with tf.device("/cpu:0"):
-        read = tf.numpy_function(lambda: np.float64(how.weight * changing()), [], tf.float64)
+        read = tf.numpy_function(lambda: np.float64(how.current_weight()), [], tf.float64)
     return tf.ensure_shape(read, [])
 
 

@@ -45,7 +45,8 @@ def averaged(
     own = [framework.of_kind(kinds[i], gradients[i], variables[i]) for i in places]
     names = tuple(f"computed_{i}" for i in places)
     node = None if everywhere else how.process_set
-    plain = replace(how, groups=0, factor=1.0, weight=weight, names=names, process_set=node)
+    unscaled = replace(how, factor=1.0, changing=None)
+    plain = replace(unscaled, groups=0, weight=weight, names=names, process_set=node)
     means = framework.average(own, replace(plain, in_order=kinds != _kinds(training, gradients)))
     if everywhere:
         adapter = import_module("gossip_hvd.tensorflow.operations.allreduce")

@@ -27,7 +27,7 @@ class PendingAverage:
     @in_range(REDUCE)
     def __init__(self, gradients: Sequence[Any], how: NodeAverage) -> None:
         tensors = [g.to_dense() if g.is_sparse else g for g in gradients]
-        if (weight := how.weight * (how.changing() if how.changing else 1.0)) != 1.0:
+        if (weight := how.current_weight()) != 1.0:
             tensors = [g * weight for g in tensors]
         self._tensors, self._how, self._handle = tensors, how, None
         if how.process_set is None or not tensors:

@@ -205,7 +205,7 @@ class HookOverlap:
         )
 
     def _inputs_of_update(self, rule: UpdateRule, how: NodeAverage) -> object:
-        weight = how.weight * (how.changing() if how.changing else 1.0)
+        weight = how.current_weight()
         if self.source.slot == GRADIENTS:
             return weight
         return weight, float(rule.rate()), [one._version for one in self._parameters]
