@@ -15,7 +15,7 @@ from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.trust import Trust
-from gossip_hvd.buffer.layout import MIN_BUCKET, Chunk, Layout, bucket_bytes
+from gossip_hvd.buffer.layout import FEWEST_BUCKETS, MIN_BUCKET, Chunk, Layout, bucket_bytes
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.backward import SPIKE, why_it_blocks
 from gossip_hvd.engine.choice import AUTO
@@ -31,7 +31,8 @@ OTHER_LAYOUT = "the job goes on with the segments of an older version's checkpoi
 
 def buckets_of(layout: Layout) -> list[range]:
     """Return the fields of each bucket, by the layout's rule with Keras's limit on their size."""
-    return layout.buckets(bucket_bytes(layout.nbytes, LARGEST_BUCKET))
+    joins = len(layout.segments) > FEWEST_BUCKETS or layout.nbytes < MIN_BUCKET
+    return layout.buckets(bucket_bytes(layout.nbytes, LARGEST_BUCKET), joins_segments=joins)
 
 
 def wants_overlap(method: Method, options: EngineOptions) -> bool:
@@ -43,7 +44,8 @@ def can_overlap(model: Model) -> bool:
     """Return whether it is wanted, and more than a bias or the like follows the first bucket."""
     layout = model.engine.layout
     later = sum(field.nbytes for field in layout.fields[buckets_of(layout)[0].stop :])
-    return wants_overlap(model.method, model.options) and 2 * later >= MIN_BUCKET
+    is_large = layout.nbytes >= MIN_BUCKET and 2 * later >= MIN_BUCKET
+    return is_large and wants_overlap(model.method, model.options)
 
 
 class UpdateRule(NamedTuple):

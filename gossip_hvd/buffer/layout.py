@@ -284,7 +284,7 @@ class Layout:
         """
         return self._grid(self.segments, node_sizes, largest, self._grains(LARGE))
 
-    def buckets(self, nbytes: int, kinds: Sequence[object] | None = None) -> list[range]:
+    def buckets(self, nbytes: int, *, joins_segments: bool) -> list[range]:
         """Return the fields of each bucket of about ``nbytes``, in which they travel together.
 
         Backward finishes the first layers last, and nothing hides their transfer. So a large first
@@ -292,11 +292,12 @@ class Layout:
 
         Args:
             nbytes: a result of ``bucket_bytes``.
-            kinds: one for each field, if only neighbours of one kind may share a bucket.
+            joins_segments: whether a bucket may span several segments. It has one dtype.
         """
         count, edges = len(self.fields), (*self.offsets, self.nbytes)
-        sizes = [field.nbytes for field in self.fields]
-        starts = bucket_starts(zip(sizes, kinds or [None] * count, strict=True), nbytes)
+        segments = [0 if joins_segments else self.segment_at(start) for start in self.offsets]
+        tensors = [(f.nbytes, (f.dtype, s)) for f, s in zip(self.fields, segments, strict=True)]
+        starts = bucket_starts(tensors, nbytes)
         end, head = min(starts[1:], default=count), MIN_BUCKET
         while 2 * head < edges[end] and (cut := bisect_left(edges, head)) < end:
             starts.append(cut)
@@ -318,12 +319,10 @@ class Layout:
         With ``cuts``, a bucket beyond ``largest`` is divided only at these ascending addresses,
         which are at most that far apart.
         """
-        segments = [0 if joins_segments else self.segment_at(start) for start in self.offsets]
-        kinds = [(f.dtype, s) for f, s in zip(self.fields, segments, strict=True)]
         edges = (*self.offsets, self.nbytes)
         buckets = [
             (edges[fields.start], edges[fields.stop], self.fields[fields.start].dtype)
-            for fields in self.buckets(bucket, kinds)
+            for fields in self.buckets(bucket, joins_segments=joins_segments)
         ]
         spans = [Span(0, self.nbytes)] if joins_segments else self.segments
         chunks = self._grid(spans, node_sizes, largest, buckets, cuts).chunks
