@@ -33,8 +33,7 @@ from gossip_hvd.tensorflow.keras.callbacks.base import (
     optimizers_of,
     use_loaded_statistics,
 )
-from gossip_hvd.tensorflow.keras.callbacks.monitors import restore_monitors, state_of_monitors
-from gossip_hvd.tensorflow.keras.callbacks.progress import FastForward, FitProgress, position
+from gossip_hvd.tensorflow.keras.callbacks.progress import FitProgress, Logs
 from gossip_hvd.tensorflow.keras.distributed import Distributed
 from gossip_hvd.tensorflow.keras.names import name_of
 from gossip_hvd.tensorflow.keras.nesting import nested, variables_of
@@ -107,14 +106,22 @@ class GossipCheckpoint(Callback):
             raise ConfigError(f"every={every}, keep={keep}: expected 1 or more of both.")
         self.directory, self.every, self.keep, self.resume = located(directory), every, keep, resume
         self.on_terminate = on_terminate
-        self._last_whole_epoch, self._batches = -1, 0
-        self._forward: FastForward | None = None
         self.progress: FitProgress | None = None
         self.is_interrupted = False
         self._callbacks_of_fit: list[Any] = []
-        self._monitors: dict[str, Any] = {}
+        self._own_progress = FitProgress(self._callbacks_of_fit, 0, hides=False)
 
-    def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
+    def set_model(self, model: Any) -> None:
+        """Keras's ``set_model``."""
+        super().set_model(model)
+        self._own_progress.set_model(model)
+
+    @property
+    def _progress(self) -> FitProgress:
+        """That of the job, which Keras calls; else its own, to which it passes the calls on."""
+        return self.progress or self._own_progress
+
+    def on_train_begin(self, logs: Logs = None) -> None:
         """Go on from the newest checkpoint, if there is one."""
         others = [name for name, one in optimizers_of(self.model).items() if name != "optimizer"]
         if others:
@@ -157,41 +164,32 @@ class GossipCheckpoint(Callback):
             else "",
         )
 
-    def on_epoch_begin(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
-        """Remember the last whole epoch, in case this one is interrupted."""
-        self._last_whole_epoch, self._batches = epoch - 1, 0
+    def on_epoch_begin(self, epoch: int, logs: Logs = None) -> None:
+        """Remember the epoch, in case it is interrupted."""
+        self._own_progress.on_epoch_begin(epoch, logs)
 
-    def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_train_batch_begin(self, batch: int, logs: Logs = None) -> None:
+        """Begin to skip the batches that a checkpoint has behind it."""
+        super().on_train_batch_begin(batch, logs)
+        self._own_progress.on_train_batch_begin(batch, logs)
+
+    def on_train_batch_end(self, batch: int, logs: Logs = None) -> None:
         """Save and leave, if a rank has received SIGTERM.
 
         Raises:
             SystemExit: on all ranks after the same batch.
         """
-        if self._monitors:  # Only now have all callbacks begun, and the model has its metrics.
-            restore_monitors(self._callbacks_of_fit, self._monitors)
-            self._monitors = {}
-        self._batches += 1
-        if self._forward is not None and self._batches < self._forward.batches:
-            self._forward.skip_next(logs)
-        elif self._handles_sigterm:
-            self._end_fast_forward()
+        self._own_progress.on_train_batch_end(batch, logs)
+        if self._handles_sigterm and not self._own_progress.is_skipping:
             session.end_of_iteration()
 
-    def _end_fast_forward(self) -> None:
-        """The resumed epoch has come to the saved batch, or to its end."""
-        if (forward := self._forward) is not None:
-            forward.finish()
-            self.restore()
-            self._forward, self._monitors = None, {}  # These were restored at the first batch.
-
-    def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
+    def on_epoch_end(self, epoch: int, logs: Logs = None) -> None:
         """Save after every ``every``-th epoch."""
-        self._end_fast_forward()
-        self._last_whole_epoch, self._batches = epoch, 0
+        self._own_progress.on_epoch_end(epoch, logs)
         if (epoch + 1) % self.every == 0 and not self.is_interrupted:
             self.save(epoch)
 
-    def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
+    def on_train_end(self, logs: Logs = None) -> None:
         """Save and leave, if a rank has received SIGTERM during the last batch.
 
         Raises:
@@ -200,14 +198,13 @@ class GossipCheckpoint(Callback):
         # Otherwise Keras would begin the next fit with this epoch too.
         self.model._initial_epoch = None
         if self._handles_sigterm:
-            self._forward = None
             session.end_of_iteration()
             session.current().terminator.forget(self._leave)
-        self._monitors = {}
+        self._own_progress.forget()
 
     def _leave(self) -> None:
         """Save before the job ends on SIGTERM."""
-        self.save(self._last_whole_epoch)
+        self.save(self._progress.epoch - 1)
 
     def save(self, epoch: int) -> Path:
         """Write a checkpoint; all ranks must call.
@@ -227,13 +224,12 @@ class GossipCheckpoint(Callback):
         def content() -> Content:
             values = [np.asarray(v.numpy()) for v in self._variables()]
             state = {"epoch": epoch, "gossip": held, "variables": values}
-            monitors = self._monitors or state_of_monitors(self._callbacks_of_fit)
-            if self.progress is not None:
-                if (inside := self.progress.snapshot()["position"]) and epoch < self.progress.epoch:
-                    state["position"] = inside
-            elif self._batches and epoch == self._last_whole_epoch:
-                state["position"] = position(self.model, self._batches)
-            return FORMAT.content({**state, "monitors": monitors} if monitors else state)
+            snapshot = self._progress.snapshot()
+            if snapshot["position"] and snapshot["epoch"] == epoch + 1:
+                state["position"] = snapshot["position"]
+            if snapshot["monitors"]:
+                state["monitors"] = snapshot["monitors"]
+            return FORMAT.content(state)
 
         path = with_all_ranks(lambda party: job.save(party, self.directory, content, self.keep))
         _written.add(path)
@@ -249,6 +245,20 @@ class GossipCheckpoint(Callback):
             CheckpointError: on every rank, if there are checkpoints but none is complete, or if the
                 newest complete one does not fit.
         """
+        if (loaded := self._load_newest()) is None:
+            return None
+        path, state, merged = loaded
+        epoch, is_job = state["epoch"] + 1, self.progress is not None
+        at_batch = is_job or (self.on_terminate and not merged)
+        inside = state.get("position") if at_batch else None
+        snapshot = {"epoch": epoch, "position": inside, "monitors": state.get("monitors", {})}
+        # Callbacks that see the skipped batches may change any variable meanwhile.
+        self._progress.resume(snapshot, None if is_job else self._load_newest)
+        version_of(self.model).begin_with_epoch(self.model, epoch)
+        return path
+
+    def _load_newest(self) -> tuple[Path, dict[str, Any], bool] | None:
+        """Load variables and gossip; return the folder, the state, and whether it is a mean."""
         if isinstance(self.model.optimizer, Distributed):  # A copy has no gossip yet.
             self.model.optimizer.enter_job()
         loaded = load_newest(
@@ -273,16 +283,7 @@ class GossipCheckpoint(Callback):
                 gossip.begin_at(state["gossip"]["round"])
             else:
                 gossip.load_state_dict(state["gossip"])
-        inside, monitors = state.get("position"), state.get("monitors", {})
-        if self.progress is not None:
-            epoch = state["epoch"] + 1
-            self.progress.resume({"epoch": epoch, "position": inside, "monitors": monitors})
-            inside, monitors = None, {}
-        self._monitors = monitors
-        inside = inside if self.on_terminate and not merged else None
-        self._forward = FastForward(self.model, inside) if inside else None
-        version_of(self.model).begin_with_epoch(self.model, state["epoch"] + 1)
-        return found.path
+        return found.path, state, merged
 
     def _all_have_the_newest(self) -> bool:
         """Whether no machine that meets by address has a new disk, or one that is behind."""
