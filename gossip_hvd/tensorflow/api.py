@@ -36,7 +36,6 @@ from gossip_hvd.tensorflow.operations.alltoall import alltoall as alltoall
 from gossip_hvd.tensorflow.operations.broadcast import (
     broadcast as broadcast,
     broadcast_ as broadcast_,
-    broadcast_variables as broadcast_variables,
 )
 from gossip_hvd.tensorflow.operations.reducescatter import (
     grouped_reducescatter as grouped_reducescatter,
@@ -64,6 +63,7 @@ from gossip_hvd.tensorflow.refused import (
 from gossip_hvd.tensorflow.tape import DistributedGradientTape as DistributedGradientTape
 from gossip_hvd.tensorflow.variables import (
     average_variables as average_variables,
+    broadcast_variables as broadcast_variables,
     gossip_of as gossip_of,
 )
 

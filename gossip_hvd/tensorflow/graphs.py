@@ -1,44 +1,48 @@
-"""Finds out what the operations of a training step wait for, while TensorFlow traces it."""
+"""Finds out what the operations of a training step wait for, from the graph that is traced."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import tensorflow as tf
+from tensorflow.python.framework import ops
 
-READS = ("ReadVariableOp", "ResourceGather", "ResourceGatherNd", "VariableShape")
 CALLS = ("PartitionedCall", "StatefulPartitionedCall")
 
 
-def inputs_by_operation() -> dict[Any, list[Any]]:
-    """Return each operation so far, in order, with the tensors that it waits for.
+class BackwardPositions:
+    """Tells how many results backward must have computed before the graph has a tensor.
 
-    An operation on a variable also waits for the inputs of the last one that may have written it.
+    It follows the edges that the graph has now. TensorFlow adds those that keep stateful operations
+    and the uses of a variable in order only when the trace ends; see ``when_traced``.
     """
-    found: dict[Any, list[Any]] = {}
-    written: dict[str, list[Any]] = {}
-    for operation in tf.compat.v1.get_default_graph().get_operations():
-        handles = [tensor.name for tensor in operation.inputs if tensor.dtype == tf.resource]
-        earlier = (tensor for handle in handles for tensor in written.get(handle, ()))
-        inputs = {tensor.name: tensor for tensor in (*operation.inputs, *earlier)}
-        found[operation] = list(inputs.values())
-        if operation.type not in READS:
-            written.update(dict.fromkeys(handles, operation.outputs[:1] or found[operation]))
-    return found
 
+    def __init__(self) -> None:
+        self._first_output: dict[Any, int] = {}
+        self._in_backward: set[Any] = set()
+        count = 0
+        for operation in tf.compat.v1.get_default_graph().get_operations():
+            if operation.inputs and _computes_gradients(operation):
+                self._in_backward.add(operation)
+                self._first_output[operation] = count + 1
+                count += max(1, len(operation.outputs))
+                continue
+            awaited = [self._of_operation(one) for one in operation.control_inputs]
+            self._first_output[operation] = max([self.of(operation.inputs), *awaited])
 
-def positions_in_backward(groups: Sequence[Sequence[Any]]) -> list[int]:
-    """Return for each group of tensors how many results backward has when the group is complete."""
-    positions: dict[str, int] = {}
-    count = 0
-    for operation, inputs in inputs_by_operation().items():
-        position = max((positions.get(tensor.name, 0) for tensor in inputs), default=0)
-        is_gradient = bool(inputs) and _computes_gradients(operation)
-        for tensor in operation.outputs:
-            count += is_gradient
-            positions[tensor.name] = count if is_gradient else position
-    return [max(positions.get(getattr(t, "name", ""), 0) for t in group) for group in groups]
+    def of(self, tensors: Iterable[Any]) -> int:
+        """Return the position at which all of these tensors exist; 0 if none needs backward."""
+        symbolic = (one for one in tensors if hasattr(one, "value_index"))
+        return max((self._of_output(one.op, one.value_index) for one in symbolic), default=0)
+
+    def _of_operation(self, operation: Any) -> int:
+        last = len(operation.outputs) - 1 if operation.type in CALLS else 0
+        return self._of_output(operation, max(0, last))
+
+    def _of_output(self, operation: Any, index: int) -> int:
+        """The function for a backward pass is inlined, and gives one result after the other."""
+        return self._first_output.get(operation, 0) + index * (operation in self._in_backward)
 
 
 def _computes_gradients(operation: Any) -> bool:
@@ -48,12 +52,16 @@ def _computes_gradients(operation: Any) -> bool:
     return "gradient_tape/" in operation.name or "gradients/" in operation.name
 
 
+def when_traced(action: Callable[[], None]) -> None:
+    """Call a function when the graph that is being traced has all its operations and edges."""
+    ops.add_exit_callback_to_default_func_graph(action)
+
+
 def start_of_backward(gradients: Sequence[Any]) -> list[Any]:
     """Return the first of these gradients to be computed, and all that brings the step's data."""
-    graph = tf.compat.v1.get_default_graph()
-    positions = positions_in_backward([[gradient] for gradient in gradients])
-    computed = sorted((position, i) for i, position in enumerate(positions) if position)
-    first = [gradients[computed[0][1]]] if computed else gradients
+    graph, positions = tf.compat.v1.get_default_graph(), BackwardPositions()
+    computed = [gradient for gradient in gradients if positions.of([gradient])]
+    first = [min(computed, key=lambda one: positions.of([one]))] if computed else gradients
     batches = [one for one in graph.get_operations() if one.type.startswith("IteratorGetNext")]
     arguments = [tensor for tensor in graph.inputs if tensor.dtype != tf.resource]
     return [*first, *batches, *arguments]

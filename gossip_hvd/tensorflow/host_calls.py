@@ -1,4 +1,4 @@
-"""Runs a round inside a training step of TensorFlow.
+"""Runs a round, or other Python that changes variables, inside a training step of TensorFlow.
 
 In a graph a round is one ``numpy_function``: its inputs are the variables' values after the local
 step, its outputs their new values. So the graph runs it between this step and the next, in any loop
@@ -7,7 +7,8 @@ or condition, and with ``steps_per_execution``.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,10 @@ from tensorflow.python.ops import control_flow_util
 from gossip_hvd.adapter.framework import Action
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import GRADIENTS
-from gossip_hvd.tensorflow.variable_memory import Pack, TensorFlowMemory
+from gossip_hvd.tensorflow.variable_memory import Pack, TensorFlowMemory, native
+
+trying_xla: ContextVar[bool] = ContextVar("trying_xla", default=False)
+"""Set while a step is traced that will run uncompiled if XLA cannot compile it."""
 
 
 def run_on_host(
@@ -68,6 +72,32 @@ def run_on_host(
     return changed
 
 
+def call_with_variables(action: Callable[[], None], variables: Sequence[Any]) -> None:
+    """Let the graph call a function that reads and assigns variables as eager code does.
+
+    The graph does not see those accesses. So it assigns each variable its own value before and
+    after the call, which copies nothing, and TensorFlow keeps all other uses in their order. The
+    function may also change the variables that the graph has used so far.
+    """
+    graph, used = tf.compat.v1.get_default_graph(), [*map(native, variables)]
+    while graph.building_function:
+        used += graph.variables
+        graph = graph.outer_graph
+    ordered = {id(variable): variable for variable in used}.values()
+
+    def assign_own_values() -> list[Any]:
+        return [variable.assign(variable.read_value(), read_value=False) for variable in ordered]
+
+    def body() -> np.bool_:
+        action()
+        return np.True_
+
+    with tf.control_dependencies(assign_own_values()):
+        done = _call(body, [], [tf.bool])
+    with tf.control_dependencies(done):
+        assign_own_values()
+
+
 def _call(body: Any, tensors: Sequence[Any], dtypes: Sequence[Any]) -> list[Any]:
     """Run ``body`` on tensors, now or in the graph."""
     if tf.executing_eagerly():
@@ -84,6 +114,11 @@ def in_xla() -> bool:
     )
 
 
+def must_stay_in_graph() -> bool:
+    """Whether what is being traced cannot call Python, since XLA will compile it in any case."""
+    return in_xla() and not trying_xla.get()
+
+
 def refuse_strategy_and_xla() -> None:
     """Refuse a training step that ``tf.distribute`` distributes too, or that XLA compiles.
 
@@ -96,7 +131,7 @@ def refuse_strategy_and_xla() -> None:
             "and so would gossip_hvd. Use one of them: start one rank for each GPU, and build "
             "model and optimizer outside strategy.scope()."
         )
-    if in_xla():
+    if must_stay_in_graph():
         raise ConfigError(
             "XLA cannot compile this training step: gradients and weights leave the graph for "
             "other ranks. Compute the gradients in a tf.function with jit_compile=True, and apply "

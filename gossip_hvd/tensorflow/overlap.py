@@ -8,6 +8,9 @@ are stateful, and so keep their order with other steps. The calls between them a
 Most updates of a variable need its own gradient only. Then the graph updates a bucket during
 backward, and the real weights leave. Loss scaling and global clipping need all gradients first, so
 a prediction leaves. A tape mixes the weights before the update, so they all leave at once.
+
+Whatever the program does may hold the buckets up. So the edges of the finished graph, and not a
+list of causes, say whether a step overlaps.
 """
 
 from __future__ import annotations
@@ -15,17 +18,18 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import tensorflow as tf
 
 from gossip_hvd.adapter.framework import Action, NodeAverage
 from gossip_hvd.adapter.variables_overlap import BucketSource, UpdateRule
+from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.tensorflow.averaging import average_gradients, scaled
-from gossip_hvd.tensorflow.graphs import positions_in_backward
+from gossip_hvd.tensorflow.graphs import BackwardPositions, when_traced
 from gossip_hvd.tensorflow.host_calls import refuse_strategy_and_xla, run_on_host
 from gossip_hvd.tensorflow.variable_memory import Pack, TensorFlowMemory
 
@@ -34,6 +38,29 @@ ALL_AT_ONCE = (
     "no variable is updated before all gradients are known, as after tf.clip_by_global_norm (the "
     "optimizer's global_clipnorm does overlap), or if another tf.function computes them"
 )
+STATEFUL = (
+    "the exchange has to wait for a stateful operation in or after backward, such as "
+    "tf.debugging.check_numerics, tf.print or tf.py_function (move it behind the optimizer's step)"
+)
+
+
+@dataclass
+class _Verdict:
+    """Why the runs of a traced step do not overlap; empty if they do."""
+
+    blocked_by: str = ""
+
+
+class _Sent(NamedTuple):
+    """A bucket in the graph.
+
+    Attributes:
+        done: the result of the call that sends it.
+        fields: those in it.
+    """
+
+    done: Any
+    fields: list[int]
 
 
 @dataclass
@@ -41,15 +68,19 @@ class _Step:
     """What ``average`` has traced of a step.
 
     Attributes:
-        blocked_by: why the step does not overlap; empty if it does.
+        blocked_by: why nothing is sent early; empty if the graph tries to.
+        gradients: the averaged ones, by field.
+        is_tape: whether the weights leave before their update.
         scale: the result of ``begin``, the expected clipping factor; None if nothing is sent early.
-        sent: the results of the calls that send buckets.
+        sent: the buckets that are sent early.
         predicted: the rule by which these buckets are predicted, if they are.
     """
 
     blocked_by: str = ""
+    gradients: Mapping[int, Any] = field(default_factory=dict)
+    is_tape: bool = False
     scale: Any = None
-    sent: list[Any] = field(default_factory=list)
+    sent: list[_Sent] = field(default_factory=list)
     predicted: UpdateRule | None = None
 
 
@@ -78,17 +109,17 @@ class GraphOverlap:
         if tf.executing_eagerly():
             step.blocked_by = EAGER
         elif rule is not None:
-            step.blocked_by = rule.blocked_by or (rule.unpredictable if waits else "")
+            step.blocked_by = (rule.unpredictable if waits else "") or rule.blocked_by
         if step.blocked_by:
             return averaged
+        step.gradients = dict(zip(gradients, averaged, strict=True))
         with tf.device("/cpu:0"):
             step.scale = tf.ensure_shape(tf.numpy_function(self._begin, [], tf.float32), [])
         if rule is None and self.source.slot == WEIGHTS:
             self._send_values(step, self._memory.read_variables(WEIGHTS))
-            step.blocked_by = ""
+            step.is_tape = True
         elif rule is not None and waits:
-            by_field = dict(zip(gradients, averaged, strict=True))
-            self._send_predictions(step, by_field, variables, rule)
+            self._send_predictions(step, step.gradients, variables, rule)
         return averaged
 
     def run(
@@ -101,27 +132,33 @@ class GraphOverlap:
             is_mean = source.slot == GRADIENTS
             self._send_values(step, gradients if is_mean else memory.read_variables(WEIGHTS))
         # The graph keeps the function below, which therefore holds none of its tensors.
-        blocked_by, is_predicted = step.blocked_by, step.predicted is not None
+        verdict, is_predicted = _Verdict(step.blocked_by), step.predicted is not None
         clipnorm = step.predicted.clipnorm if step.predicted else None
 
         def after_backward(*values: float) -> None:
             if is_predicted:
                 source.learn_from_step(clipnorm)
-            source.end(blocked_by)
+            source.end(verdict.blocked_by)
             action(*values)
 
-        is_staged = bool(step.sent) and not is_predicted
+        def judge() -> None:
+            verdict.blocked_by = _why_buckets_wait(step, source.layout)
+
+        if step.sent:
+            when_traced(judge)
+        is_staged, sent = bool(step.sent) and not is_predicted, [one.done for one in step.sent]
         return run_on_host(
-            memory, [source.slot], after_backward, numbers, gradients, step.sent, staged=is_staged
+            memory, [source.slot], after_backward, numbers, gradients, sent, staged=is_staged
         )
 
     def _send_values(self, step: _Step, values: Mapping[int, Any]) -> None:
         for bucket in self.source.buckets:
-            packs = self._memory.packs(i for i in bucket if i in values)
+            fields = [i for i in bucket if i in values]
+            packs = self._memory.packs(fields)
             tensors = [pack.join(values) for pack in packs]
             if packs:
-                step.sent.append(_stateless(partial(self._send, packs), [step.scale, *tensors]))
-        step.blocked_by = _why_all_leave_at_once(step.sent)
+                done = _stateless(partial(self._send, packs), [step.scale, *tensors])
+                step.sent.append(_Sent(done, fields))
 
     def _send_predictions(
         self,
@@ -143,8 +180,8 @@ class GraphOverlap:
             values = dict(zip(fields, predicted, strict=True))
             packs = self._memory.packs(fields)
             tensors = [pack.join(values) for pack in packs]
-            step.sent.append(_stateless(partial(self._send_if_usual, packs), [square, *tensors]))
-        step.blocked_by = _why_all_leave_at_once(step.sent)
+            done = _stateless(partial(self._send_if_usual, packs), [square, *tensors])
+            step.sent.append(_Sent(done, fields))
 
     # What the graph calls in every step --------------------------------------------------------
 
@@ -175,9 +212,28 @@ def _stateless(function: Callable[..., None], tensors: Sequence[Any]) -> Any:
         return tf.numpy_function(body, tensors, tf.bool, stateful=False)
 
 
-def _why_all_leave_at_once(sent: Sequence[Any]) -> str:
-    positions = positions_in_backward([[one] for one in sent])
-    return ALL_AT_ONCE if len(sent) > 1 and len(set(positions)) == 1 else ""
+def _why_buckets_wait(step: _Step, layout: Layout) -> str:
+    """Return why the finished graph allows at most half of the possible overlap; else nothing.
+
+    A bucket overlaps by its bytes times the part of backward that follows it. It could leave with
+    its last gradient, and under a tape with the first of all.
+    """
+    trained = [one for one in step.sent if not step.gradients.keys().isdisjoint(one.fields)]
+    if len(trained) < 2:
+        return ""
+    positions = BackwardPositions()
+    ready = {i: positions.of([getattr(g, "values", g)]) for i, g in step.gradients.items()}
+    start, end = min(ready.values()), max(ready.values())
+    earliest, possible, actual = end, 0, 0
+    for done, fields in trained:
+        could_leave = start if step.is_tape else max(ready.get(i, 0) for i in fields)
+        nbytes = sum(layout.fields[i].nbytes for i in fields)
+        possible += nbytes * (end - could_leave)
+        actual += nbytes * max(0, end - positions.of([done]))
+        earliest = min(earliest, could_leave)
+    if 2 * actual > possible:
+        return ""
+    return STATEFUL if possible and positions.of([step.scale]) > earliest else ALL_AT_ONCE
 
 
 def _square(gradient: Any) -> Any:

@@ -194,7 +194,7 @@ class TensorFlowMemory(PlainMemory):
 
     def read_variables(self, slot: str) -> dict[int, Any]:
         """Return their values as tensors."""
-        return {i: variable.read_value() for i, variable in self._variables[slot].items()}
+        return {i: variable.value() for i, variable in self._variables[slot].items()}
 
     def stage(self, slot: str, values: Mapping[Pack, Array]) -> None:
         """Copy a bucket into the flat bytes now, during backward; any thread may call."""

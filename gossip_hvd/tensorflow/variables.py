@@ -5,8 +5,10 @@ It serves Keras on every backend, so it does not import TensorFlow.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -32,7 +34,8 @@ def broadcast_variables(
 ) -> None:
     """Overwrite variables with those of one rank; all ranks must call.
 
-    Ranks compare hashes first, and a variable that is equal on all of them is not sent.
+    Ranks compare hashes first, and a variable that is equal on all of them is not sent. Inside a
+    ``tf.function`` the same happens whenever the graph comes to this call.
 
     Args:
         variables: Keras's or TensorFlow's, such as ``model.variables``; the same in the same order
@@ -44,6 +47,7 @@ def broadcast_variables(
 
     Raises:
         ConfigError: on every rank, if names, shapes, dtypes or ``root_rank`` differ between ranks.
+            From within a graph TensorFlow raises an error of its own in its place.
 
     Example:
         >>> import keras
@@ -54,17 +58,28 @@ def broadcast_variables(
     broadcast_with_state(variables, root_rank)
 
 
+vars(broadcast_variables)["autograph_info__"] = None  # ``do_not_convert``, without TensorFlow
+
+
 def broadcast_with_state(
     variables: Iterable[Any], root_rank: int, state: Sequence[Any] = ()
 ) -> None:
     """``broadcast_variables``; the names of those that are also in ``state`` are not compared."""
-    variables = chosen = without_generators(without_tables(variables))
+    variables = without_generators(without_tables(variables))
+    action = partial(_broadcast_now, variables, root_rank, state)
+    if (tf := sys.modules.get("tensorflow")) is not None and tf.inside_function():
+        import_module("gossip_hvd.tensorflow.host_calls").call_with_variables(action, variables)
+    else:
+        action()
+
+
+def _broadcast_now(variables: Sequence[Any], root_rank: int, state: Sequence[Any]) -> None:
     current = session.current()
     world = current.world
     require_same_variables("broadcast_variables", variables, state, root_rank=root_rank)
 
     def sent(adapter: Adapter) -> list[bool]:
-        return [one for training in trainings([adapter]) for one in training.among(chosen)]
+        return [one for training in trainings([adapter]) for one in training.among(variables)]
 
     with broadcasting(world, "finish exchanges", root_rank, sent), current.steady():
         differing = find_differing(world, [*map(_digest_of, variables)], "broadcast_variables")
@@ -305,23 +320,6 @@ def require_same_variables(
     names = ["state" if id(v) in skipped else _path(v) for v in variables]
     kinds = [(tuple(v.shape), dtype_name(v)) for v in variables]
     compared.require_same_variables(session.current().world, what, names, kinds, **arguments)
-
-
-def finish_exchanges(variables: Sequence[Any] = (), root_rank: int = 0) -> None:
-    """Finish all exchanges in flight, because a graph is about to set weights.
-
-    Args:
-        variables: those that it will set. A method with state for them starts again.
-        root_rank: whose values they get.
-    """
-    world, what = session.current().world, "finish exchanges"
-    for training in trainings(everywhere(world, what)):
-        model, sent = training.model, any(training.among(variables))
-        if sent and model.first_meeting.before_broadcast(model.engine, world, root_rank, what):
-            model.run(model.engine.before_broadcast(edited=True, whole=True))
-        model.drain()
-        if model.engine.edits and sent:
-            model.replaced()
 
 
 def wait_for_receivers(world: Any, what: str) -> None:

@@ -89,6 +89,22 @@ def require_eager_tensorflow(optimizer: Any) -> None:
         )
 
 
+def refuse_distribution() -> None:
+    """Refuse a ``keras.distribution`` over several processes; within one it changes no step.
+
+    Raises:
+        ConfigError: says what to do.
+    """
+    package = getattr(keras, "distribution", None)  # Keras 2 has none.
+    distribution = package.distribution() if package else None
+    if getattr(distribution, "_is_multi_process", False):
+        raise ConfigError(
+            f"keras.distribution: {type(distribution).__name__} distributes this training over "
+            "several processes, and so would gossip_hvd. Use one of them: start one rank for each "
+            "GPU, and leave keras.distribution.set_distribution out."
+        )
+
+
 def accumulate(optimizer: Any, passes: int) -> None:
     """Let Keras 3 accumulate the gradients of several passes before an update.
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import math
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
@@ -22,7 +22,7 @@ from gossip_hvd.adapter.checks.hyperparameters import Details, Reading
 from gossip_hvd.adapter.checks.sampling import VALUES, Sample, is_sampled, places_in, spread
 from gossip_hvd.adapter.checks.shared_updates import Probe
 from gossip_hvd.adapter.registry import running
-from gossip_hvd.adapter.variables import VariablesTraining, trainings
+from gossip_hvd.adapter.variables import VariablesTraining, backend_variable, trainings
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.nesting import nested
@@ -155,26 +155,24 @@ def _probe(
     def after_update(due: Any) -> None:
         if sampled:
             found["after"] = _sample(sampled, [v for v, _ in sampled.values()])
-        _call_if(due, checks, on_host, lambda: found)
+        _call_if(due, checks, on_host, found)
 
     return after_update
 
 
 def _weigh_if(due: Any, training: VariablesTraining) -> None:
     """Give the checks a sample of all weights, in those steps in which they want one."""
-    checks, names = training.checks, list[str]()
-    checks.sample = functools.partial(_weights_now, weakref.ref(training))
+    checks, weights_now = training.checks, functools.partial(_weights_now, weakref.ref(training))
+    checks.sample = weights_now
 
-    def rows() -> dict[str, Any]:
-        names[:], values = _weights(training)
-        return {"weights": values} if names else {}
-
-    def on_host(values: dict[str, Any]) -> bool:
-        if checks.weighing and values:
-            checks.weighed(Sample(names, values["weights"].astype(np.float64)))
+    def on_host(_: dict[str, Any]) -> bool:
+        if checks.weighing and (sample := weights_now()) is not None:
+            checks.weighed(sample)
         return False
 
-    _call_if(due, checks, on_host, rows)
+    # The sample is taken eagerly. In the graph it would take a dozen operations for each variable,
+    # which TensorFlow would have to trace and optimize before the first step.
+    _call_if(due, checks, on_host, {}, reads=training.named.values())
 
 
 def _weights(training: VariablesTraining) -> tuple[list[str], Any]:
@@ -363,20 +361,27 @@ def _call_if(
     due: Any,
     checks: Checks,
     function: Callable[[dict[str, Any]], bool],
-    tensors: Callable[[], dict[str, Any]],
+    tensors: dict[str, Any],
+    reads: Iterable[Any] = (),
 ) -> None:
-    """``_call`` if a result of ``_call`` is true, so that most steps leave the graph only once."""
+    """``_call`` if a result of ``_call`` is true, so that most steps leave the graph only once.
+
+    The function may read the variables in ``reads``: the graph does not change them meanwhile.
+    """
     if isinstance(due, bool):
         if due:
-            _call(checks, function, tensors())
+            _call(checks, function, tensors)
         return
     tf = import_module("tensorflow")
+    variables = [*map(backend_variable, reads)]
+
+    def call() -> Any:
+        uses = [tf.raw_ops.VariableShape(input=variable.handle) for variable in variables]
+        with tf.control_dependencies(uses):
+            return _call(checks, function, tensors)
+
     # TensorFlow visits every operation of an inlined branch, also in steps that do not take it.
-    branch = tf.function(
-        lambda: _call(checks, function, tensors()),
-        autograph=False,
-        experimental_attributes={"_noinline": True},
-    )
+    branch = tf.function(call, autograph=False, experimental_attributes={"_noinline": True})
     done = tf.cond(due, branch, lambda: tf.constant(False))
     # A branch that reads variables keeps its order only with their writes. This stateful operation
     # makes later calls of Python wait for it too.
@@ -386,7 +391,9 @@ def _call_if(
 
 def _in_xla() -> bool:
     """Whether XLA compiles this update, which a program may do apart from its tape."""
-    return framework().tracing() and import_module("gossip_hvd.tensorflow.host_calls").in_xla()
+    if not framework().tracing():
+        return False
+    return bool(import_module("gossip_hvd.tensorflow.host_calls").must_stay_in_graph())
 
 
 def _dtype(variable: Any) -> Any:

@@ -23,7 +23,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.tensorflow.joining import announce
-from gossip_hvd.tensorflow.keras.arguments import history_of
+from gossip_hvd.tensorflow.keras.arguments import history_of, refuse_distribution
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.checked_steps import checked
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
@@ -38,6 +38,7 @@ from gossip_hvd.tensorflow.keras.weight_copies import (
     refuse_overwriting,
 )
 from gossip_hvd.tensorflow.keras.xla import defer_step, run_update, split_if_compiled
+from gossip_hvd.tensorflow.keras.xla_choice import postpone_choice, save_choice
 
 
 def distribute(optimizer: Any, wrapping: Wrapping) -> None:
@@ -121,7 +122,7 @@ class Distributed(_Base):  # type: ignore[misc]
         if stepping.get() is self or copy_without_job:
             return update(grads, variables)
         if defer_step(self, update, grads, variables):
-            return None
+            return self._passes_made()  # Keras's ``apply_gradients`` returns this variable.
         with step_of(self):
             variables = self._build_for(variables)
             self.begin()
@@ -184,6 +185,7 @@ class Distributed(_Base):  # type: ignore[misc]
     def enter_job(self) -> None:
         """Get a gossip in the running job, if there is none yet; all ranks must call."""
         current, wrapping = session.current(), self._wrapping
+        refuse_distribution()
         if hasattr(self, "gossip") and self._gossip_adapter.model.session is current:
             return
         training = VariablesTraining(current, framework(), wrapping)
@@ -302,6 +304,7 @@ def with_wrapping(get_compile_config: Any) -> Any:
         if config and (wrapping := wrapping_of(getattr(model, "optimizer", None))):
             config = _CompileConfig(config)
             config.wrapping = wrapping
+            save_choice(model, config)
         return config
 
     return method
@@ -326,4 +329,5 @@ def deep_copy(original: Any) -> Any:
 def _pass_on(wrapping: Wrapping | None, model: Any) -> None:
     if wrapping is not None and getattr(model, "optimizer", None) is not None:
         distribute(model.optimizer, wrapping)
+        postpone_choice(model)
         split_if_compiled(model)

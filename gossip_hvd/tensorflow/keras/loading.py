@@ -15,6 +15,7 @@ import numpy as np
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.tensorflow.keras.optimizer import DistributedOptimizer
 from gossip_hvd.tensorflow.keras.versions import Keras3, in_use, version_of
+from gossip_hvd.tensorflow.keras.xla_choice import postpone_choice
 from gossip_hvd.tensorflow.variables import assign
 
 log = logging.getLogger("gossip_hvd")
@@ -88,6 +89,7 @@ def load_model(
             model.optimizer, compression=compression, **arguments
         )
         model.train_function = None
+        postpone_choice(model)
     return model
 
 

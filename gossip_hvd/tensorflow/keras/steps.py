@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from importlib import import_module
 from typing import Any, NoReturn
@@ -49,6 +49,15 @@ def _own_gradients() -> Iterator[None]:
 def plain_copy(original: Any, memo: dict[int, Any]) -> Any:
     """What ``copy.deepcopy`` makes of an object without ``__deepcopy__``."""
     return copy._reconstruct(original, memo, *original.__reduce_ex__(4))  # type: ignore[attr-defined]
+
+
+def outside_the_trace(sources: Sequence[Any] = ()) -> AbstractContextManager[None]:
+    """Return the scope of ``new_variables`` if TensorFlow is tracing."""
+    if not framework().tracing():
+        return nullcontext()
+    module = import_module("gossip_hvd.tensorflow.new_variables")
+    scope: AbstractContextManager[None] = module.outside_the_trace(sources)
+    return scope
 
 
 def _sum_over_replicas(optimizer: Any, method: Any, pairs: Any) -> Any:
@@ -129,7 +138,8 @@ class Keras3Step(_Base):  # type: ignore[misc]
             variables = self._trainable_variables
         wanted: list[Any] = list(variables)
         if not self.built:
-            version_of(self).build(self, wanted)
+            with outside_the_trace(wanted):
+                version_of(self).build(self, wanted)
             self.built = True
         if not self._trainable_variables:  # A wrapper's ``build`` may build the inner one only.
             keras.optimizers.Optimizer.build(self, wanted)
@@ -194,6 +204,9 @@ class Keras2Step(_Base):  # type: ignore[misc]
             self.iterations.assign_add(1)
 
         ops.cond(count.assign_add(1) >= passes, last, earlier)
+        return self.iterations
+
+    def _passes_made(self) -> Any:
         return self.iterations
 
     def aggregate_gradients(self, grads_and_vars: Any) -> Any:

@@ -12,6 +12,7 @@ import sys
 import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from importlib import import_module
 from typing import Any
 
 import keras
@@ -38,6 +39,7 @@ from gossip_hvd.tensorflow.keras.layers import (
 )
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.scored import with_scored_weights
+from gossip_hvd.tensorflow.keras.steps import outside_the_trace
 from gossip_hvd.tensorflow.keras.train_function import forget_train_function
 from gossip_hvd.tensorflow.keras.unaveraged import check_step, is_meant_to_meet
 from gossip_hvd.tensorflow.keras.uneven import report_length
@@ -50,7 +52,13 @@ from gossip_hvd.tensorflow.keras.versions import (
     ops,
     version_of,
 )
-from gossip_hvd.tensorflow.keras.xla import split_if_compiled, undo_split
+from gossip_hvd.tensorflow.keras.xla import split, split_if_compiled, undo_split
+from gossip_hvd.tensorflow.keras.xla_choice import (
+    compiles_automatically,
+    note_choice,
+    postpone_choice,
+    would_overlap,
+)
 
 USES = ("evaluate", "predict", "save", "save_weights", "export")
 """Methods by which a program uses a trained model."""
@@ -103,6 +111,10 @@ def _watch(version: Keras3) -> None:
         return
     if keras.backend.backend() == "torch":
         _wrap(callbacks, "on_train_batch_begin", after=_expect_step)
+    else:
+        compiled = import_module("keras.src.trainers.compile_utils")
+        for kind in (compiled.CompileMetrics, compiled.CompileLoss):
+            _wrap(kind, "build", around=_making_metrics)
     for kind in (keras.optimizers.LossScaleOptimizer, *MULTI):
         _wrap(kind, "build", after=mark_held)
     _wrap(keras.optimizers.Optimizer, "apply", after=framework().untraced(check_step))
@@ -138,6 +150,13 @@ def _build_model(handler: Any, *args: Any, **kwargs: Any) -> None:
     version = version_of(model)
     if isinstance(version, Keras2) and type(model).train_step is version.keras.Model.train_step:
         version.build_model(model, handler._dataset.element_spec)
+
+
+def _making_metrics(_: Any) -> AbstractContextManager[Any]:
+    """Return a scope for making metrics, which saves a second trace of a job's first step."""
+    if not session.is_initialized():
+        return nullcontext()
+    return outside_the_trace()
 
 
 def _nothing(self: Any, *args: Any, **kwargs: Any) -> None:
@@ -180,11 +199,11 @@ def _wrap(
 
 
 def _after_compile(model: Any, *args: Any, **kwargs: Any) -> None:
-    """Turn XLA off unless the user has asked for it: a compiled backward overlaps nothing."""
+    """Take back Keras's own choice of XLA; ``_enter_job`` makes ours."""
     undo_split(model)
-    chosen = kwargs.get("jit_compile", "auto") != "auto"
-    if _distributed_in(model) and not chosen and keras.backend.backend() == "tensorflow":
-        model.jit_compile = False
+    note_choice(model, kwargs.get("jit_compile", args[7] if len(args) > 7 else "auto"))
+    if _distributed_in(model):
+        postpone_choice(model)
 
 
 def _distributed_in(model: Any) -> Distributed | None:
@@ -248,10 +267,16 @@ def _enter_job(model: Any) -> bool:
         _traced[model] = ""
         return False
     optimizer.enter_job()
+    postpone_choice(model)  # The optimizer may have been distributed after ``compile``.
     split_if_compiled(model)
-    if _traced.get(model) != training_of(optimizer.gossip).model.key:
+    training = training_of(optimizer.gossip)
+    if _traced.get(model) != training.model.key:
         forget_train_function(model, "the optimizer or the job" if model in _traced else "")
-        _traced[model] = training_of(optimizer.gossip).model.key
+        _traced[model] = training.model.key
+    if model.train_function is None and compiles_automatically(model):
+        undo_split(model)
+        if not would_overlap(model, training, optimizer._update_rule()):
+            split(model)
     return True
 
 
@@ -277,7 +302,7 @@ def _before_fit(model: Any, *args: Any, **kwargs: Any) -> None:
     every = callbacks_in(kwargs.get("callbacks") or (args[5] if len(args) > 5 else ()))
     for one in every:
         if hasattr(one, "_callbacks_of_fit"):  # Keras tells no callback of the others.
-            one._callbacks_of_fit = list(every)
+            one._callbacks_of_fit[:] = every
     if not _enter_job(model):
         return
     require_same_tables(model, "fit")

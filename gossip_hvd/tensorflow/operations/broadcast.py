@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import horovod.tensorflow as horovod
-import numpy as np
 import tensorflow as tf
 
 from gossip_hvd.job import ranks, session
-from gossip_hvd.tensorflow import variables as eager
 from gossip_hvd.tensorflow.operations.dispatch import (
     as_tensor,
     differentiable,
@@ -108,41 +106,3 @@ def broadcast_(
         value = broadcast(variable, root_rank, name and f"{name}.{i}", process_set=process_set)
         native(variable).assign(value)
     return [native(variable).read_value() for variable in variables]
-
-
-def broadcast_variables(
-    variables: Iterable[Any], root_rank: int, process_set: Any = None, inplace: bool = False
-) -> None:
-    """Overwrite variables with those of one rank, also from within a ``tf.function``.
-
-    Args:
-        variables: TensorFlow's or Keras's, the same in the same order on all ranks.
-        root_rank: the rank, among all ranks, whose values are kept.
-        process_set: Horovod's argument; refused, because all ranks take part.
-        inplace: Horovod's argument; without effect, variables are always overwritten.
-
-    Raises:
-        ConfigError: on every rank, if names, shapes, dtypes or ``root_rank`` differ between ranks.
-
-    Example:
-        >>> weight = tf.Variable([1.0, 2.0])
-        >>> hvd.broadcast_variables([weight], root_rank=0)
-    """
-    eager.refuse_process_set(process_set, "broadcast_variables")
-    if tf.executing_eagerly():
-        eager.broadcast_variables(variables, root_rank)
-        return
-    variables = list(variables)
-    natives = [native(variable) for variable in variables]
-
-    def prepare(*_: Any) -> Any:
-        eager.require_same_variables("broadcast_variables", variables, root_rank=root_rank)
-        eager.finish_exchanges(variables, root_rank)
-        return np.int32(0)
-
-    # The graph runs this after all that it has done to the variables so far, because it reads them.
-    before = [variable.read_value() for variable in natives]
-    with tf.control_dependencies([tf.numpy_function(prepare, before, tf.int32, stateful=True)]):
-        values = [broadcast(variable.read_value(), root_rank) for variable in natives]
-    for variable, value in zip(natives, values, strict=True):
-        variable.assign(value)

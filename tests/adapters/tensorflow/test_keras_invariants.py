@@ -121,6 +121,7 @@ def test_the_checks_of_a_float32_model_need_no_float64_on_its_device(me: Rank) -
     model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.01)), "mse")
     with mock.patch.object(checked_steps, "_call", noted):
         model.fit(drawn(me.rank, (8, 4)), drawn(me.rank, (8, 3)), batch_size=1, verbose=0)
+    dtypes["weights"] = f"{checked_steps._weights(model.optimizer._gossip_adapter)[1].dtype}"
     for name in ("weights", "used", "before", "after"):
         assert "float32" in dtypes[name], dtypes
     assert all(checks.enabled for checks in every), "an error has ended the checks"

@@ -444,4 +444,4 @@ def test_fit_without_our_callbacks_does_not_use_xla(me: Rank) -> None:
         model = network()
         model.compile(sgd(), keras.losses.SparseCategoricalCrossentropy(from_logits=True))
         model.fit(*data(me.rank), verbose=0)
-        assert model.jit_compile is False
+        assert not model.jit_compile
