@@ -10,7 +10,7 @@
 | lr(t) and wd(t), the same factor | ``DecayingWithRate(optimizer, warm_up_and_decay …)`` |
 
 The norms are those of this node's weights and of its averaged gradient; LARS sends nothing. With
-``timing="backward"`` or ``recipe="auto"``, gossip overlaps with the backward pass.
+``recipe="auto"``, gossip overlaps with the backward pass.
 
 Differs from the authors' code: if the weights or the gradient are all zero, local = 1. There it is
 0, so that a tensor of zeros could never change.

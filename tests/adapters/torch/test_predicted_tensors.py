@@ -77,14 +77,14 @@ def compared(rank, make, **options):
 def test_steps_of_whole_tensors_are_predicted_to_the_bit(rank: Rank) -> None:
     overlaps = [False] + [True] * (STEPS - 1)
     for make in (lars, LAMB, partial(torch.optim.RMSprop, lr=1e-4), torch.optim.Adagrad):
-        assert compared(rank, make, timing="backward").early == overlaps, make
+        assert compared(rank, make, timing="auto").early == overlaps, make
     assert compared(rank, lars, recipe="auto").early == overlaps
 
 
 @on_ranks([Job(2)])
 def test_they_are_predicted_on_a_gpu(rank: Rank) -> None:
     with a_card() as device:
-        runs = [Run(rank, lars, device=device, timing=one).train() for one in ("backward", "atc")]
+        runs = [Run(rank, lars, device=device, timing=one).train() for one in ("auto", "atc")]
         assert runs[0].early == [False] + [True] * (STEPS - 1)
         assert torch.equal(runs[0].weights(), runs[1].weights())
 
@@ -96,7 +96,7 @@ def test_a_step_that_needs_more_than_one_tensor_blocks_and_is_not_disturbed(rank
         (Noisy, "depends on other tensors or on chance"),
         (WithHistory, "WithHistory.step does not work on a copy of one tensor"),
     ):
-        run = compared(rank, make, timing="backward")
+        run = compared(rank, make, timing="auto")
         assert not any(run.early)
         assert why in run.optimizer.gossip._training.parameters.early.blocked_by
 
@@ -106,5 +106,9 @@ def test_the_step_of_a_base_class_is_never_run_on_copies() -> None:
         def step(self):
             pytest.fail("it would call the program's hooks")
 
-    assert "overrides the step" in why_unpredicted(Logged, "backward", Crossover())
-    assert "pass timing='backward'" in why_unpredicted(LARS, None, Crossover())
+    assert "overrides the step" in why_unpredicted(Logged, "auto", Crossover())
+
+
+@pytest.mark.parametrize("timing", [None, "backward"])
+def test_programs_without_auto_keep_their_blocking_steps(timing) -> None:
+    assert "pass recipe='auto'" in why_unpredicted(LARS, timing, Crossover())

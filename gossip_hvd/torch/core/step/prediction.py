@@ -30,6 +30,7 @@ from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.backward import SPIKE
+from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.methods import Method
 from gossip_hvd.profiling import PREDICT, in_range
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, flat
@@ -66,8 +67,8 @@ UNPREDICTABLE = "steps of complex weights, or of 16-bit weights on the CPU, are 
 def why_unpredicted(kind: type[torch.optim.Optimizer], timing: str | None, method: Method) -> str:
     """Why this optimizer's steps cannot overlap with backward; empty if they can.
 
-    Under clipping a prediction changes the values slightly, so other optimizers than ``PREDICTED``
-    overlap only if the program gives a ``timing``.
+    Under clipping a prediction changes the values slightly, and an unknown ``step`` may
+    communicate. So other optimizers than ``PREDICTED`` overlap only if the timing is ``"auto"``.
     """
     if method.needs.replicated or kind in PREDICTED:
         return ""
@@ -75,10 +76,10 @@ def why_unpredicted(kind: type[torch.optim.Optimizer], timing: str | None, metho
     steps = {inspect.unwrap(base.step) for base in kind.__mro__ if hasattr(base, "step")}
     if len(steps - {inspect.unwrap(torch.optim.Optimizer.step)}) > 1:
         return f"{kind.__name__} overrides the step of another optimizer, which cannot be predicted"
-    if timing is None:
+    if timing != AUTO:
         return (
             f"only steps of SGD, Adam and AdamW are predicted by default; for {kind.__name__} pass "
-            "timing='backward' or recipe='auto'"
+            "recipe='auto'"
         )
     return ""
 
