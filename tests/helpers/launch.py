@@ -41,7 +41,7 @@ LAUNCHERS = {
     "mpirun": ["mpirun", "--bind-to", "none", "-np"],
     "horovodrun": ["horovodrun", HOROVODRUN_BINDING, "-np"],
     "horovodrun --gloo": ["horovodrun", "--gloo", "-np"],
-    "torchrun": ["torchrun", "--standalone", "--no-python", "--nproc-per-node"],
+    "torchrun": ["-m", "torch.distributed.run", "--standalone", "--no-python", "--nproc-per-node"],
     "python": [],
 }
 
@@ -155,10 +155,11 @@ def launch(
         cold: True if the test is about imports, or about the launcher as the ranks' parent.
     """
     mark, environ = uuid.uuid4().hex, dict(environ or {})
-    cold = cold or launcher not in ("mpirun", "python")
-    python = warm.python(None if cold else adapter or warm.adapter_of(program, environ), environ)
-    python += [str(program)] if isinstance(program, Path) else ["-c", program]
-    command = [*LAUNCHERS[launcher], *([] if launcher == "python" else [str(ranks)]), *python]
+    adapter = adapter or ("ddp" if launcher == "torchrun" else warm.adapter_of(program, environ))
+    python = warm.python(None if cold or launcher.startswith("horovodrun") else adapter, environ)
+    command = [*(python if launcher == "torchrun" else []), *LAUNCHERS[launcher]]
+    command += [] if launcher == "python" else [str(ranks)]
+    command += [*python, str(program)] if isinstance(program, Path) else [*python, "-c", program]
     with cores_for(ranks) as cores:
         started = time.monotonic()
         code, out, err = _run([*command, *arguments], environment(mark) | environ, cores, limit)

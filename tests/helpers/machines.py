@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import psutil
+import warm
 from launch import HELPERS, ROOT, SLOWER
 from ports import free_port
 
@@ -27,6 +28,17 @@ def torchrun(ranks):
         "--standalone",
         f"--nproc-per-node={ranks}",
     ]
+
+
+def warm_python(server="ddp"):
+    """In place of ``sys.executable``, for a program that is not about its imports."""
+    return warm.python(server, {})
+
+
+def warm_torchrun(ranks, server="ddp"):
+    """Like ``torchrun``, but the launcher and its ranks are forks that have imported PyTorch."""
+    _, *arguments = torchrun(ranks)
+    return [*warm_python(), *arguments, "--no-python", *warm_python(server)]
 
 
 class Machine:

@@ -26,6 +26,7 @@ IMPORTS = {
         *("torch", "torch._dynamo"),
         *("gossip_hvd.torch.horovod_api.names", "gossip_hvd.torch.elastic"),
     ),
+    "ddp": ("torch", "torch._dynamo", "torch.distributed.run", "gossip_hvd.torch.ddp"),
     "tensorflow": ("gossip_hvd.keras", "gossip_hvd.tensorflow.api"),
     "keras-torch": ("torch", "gossip_hvd.keras", "tensorflow"),  # Keras imports it to set a seed.
     "transformers": ("torch", "torch._dynamo", "transformers.trainer", "gossip_hvd.torch.ddp"),
@@ -79,7 +80,7 @@ def adapter_of(program: Path | str, environ: Mapping[str, str]) -> str | None:
 
 
 def python(adapter: str | None, environ: Mapping[str, str]) -> list[str]:
-    """The command in place of ``python`` for a file or ``-c``, with these further variables."""
+    """The command in place of ``python`` for a file, ``-c`` or ``-m``, with these variables."""
     folder = os.environ.get(SERVERS)
     if not folder or not adapter or any(name.startswith(READ_AT_IMPORT) for name in environ):
         return [sys.executable]

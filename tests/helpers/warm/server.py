@@ -8,6 +8,7 @@ import atexit
 import ctypes
 import gc
 import importlib
+import importlib.util
 import marshal
 import os
 import select
@@ -160,12 +161,16 @@ def show_mark(mark: bytes) -> None:
 
 
 def as_main(arguments: list[str]) -> tuple[CodeType, dict[str, object]]:
-    """The code and the namespace of ``python FILE ...`` or ``python -c TEXT ...``."""
+    """The code and the namespace of ``python FILE``, ``python -c TEXT`` or ``python -m NAME``."""
     main = sys.modules["__main__"] = ModuleType("__main__")
     sys.orig_argv = [sys.executable, *arguments]
     if arguments[0] == "-c":
         sys.argv[:], sys.path[0] = ["-c", *arguments[2:]], ""
         return compile(arguments[1], "<string>", "exec"), vars(main)
+    if arguments[0] == "-m":
+        spec = importlib.util.find_spec(arguments[1])
+        sys.argv[:], sys.path[0], main.__spec__ = [spec.origin, *arguments[2:]], os.getcwd(), spec
+        return spec.loader.get_code(spec.name), vars(main)
     file = Path(arguments[0]).absolute()
     sys.argv[:], sys.path[0], main.__file__ = arguments, f"{file.parent}", f"{file}"
     return compile(file.read_bytes(), file, "exec"), vars(main)
