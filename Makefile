@@ -33,7 +33,7 @@ SETUP = $(ANY_PYTHON) tools/setup_env.py --python "$(PYTHON)" --frameworks "$(FR
 	--device "$(DEVICE)" --versions "$(VERSIONS)" --mpi "$(MPI)"
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-keras test test-quick test-rest test-all test-floor test-ddp test-programs test-gpu bundle test-links test-slurm test-ucx soak churn rough papers headline results matrix lint docs clean
+.PHONY: help setup demo demo-keras test test-quick test-rest test-release test-all test-floor test-ddp test-programs test-gpu bundle test-links test-slurm test-ucx soak churn rough papers headline results matrix lint docs clean
 
 help:  ## show this list
 	@sed -n 's/^\([a-z-]*\):.*  ## /\1\t/p' $(MAKEFILE_LIST) | expand -t 12
@@ -52,21 +52,29 @@ demo-keras:  ## the same with Keras on TensorFlow
 PYTEST = $(IN_VENV) GOSSIP_TESTS_SLOWER=$(SLOWER) .venv/bin/python -m pytest \
 	-n $(WORKERS) --dist loadscope
 
-test: setup  ## run the tests that fit into a quarter of an hour, three at a time; WORKERS= ARGS=
-	$(PYTEST) --part main --durations 10 $(ARGS)
+# A test's marks say which target runs it; CONTRIBUTING.md explains them.
+OWN_TARGET = prose or links or slurm or ucx
+NOT_IN_TEST = extended or release or $(OWN_TARGET)
+FLOOR = (keras2 or oldest or not slow) and not ($(NOT_IN_TEST))
 
-test-quick: setup  ## what finds most mistakes within two minutes; WORKERS= ARGS=
-	$(PYTEST) --part quick $(ARGS)
+test: setup  ## test every part, and train on real ranks in every way; WORKERS= ARGS=
+	$(PYTEST) -m "not ($(NOT_IN_TEST))" --durations 10 $(ARGS)
 
-test-rest: setup  ## the rows of matrices and the long runs that `make test` leaves out; ARGS=
-	$(PYTEST) --part rest --durations 10 $(ARGS)
+test-quick: setup  ## the tests of `make test` that are not marked slow; WORKERS= ARGS=
+	$(PYTEST) -m "not (slow or $(NOT_IN_TEST))" $(ARGS)
 
-test-all: setup  ## both of these together, with their times in build/tests.xml; ARGS=
-	$(PYTEST) --durations 10 --junitxml build/tests.xml $(ARGS)
+test-rest: setup  ## the further rows and programs that CI runs; ARGS=
+	$(PYTEST) -m "extended and not release" --durations 10 $(ARGS)
 
-test-floor:  ## all tests not marked slow, on the oldest Python, NumPy, PyTorch and Keras; needs micromamba; ARGS=
-	@GOSSIP_TESTS_SLOWER=$(SLOWER) WORKERS=$(WORKERS) python3 tools/matrix.py floor --keep \
-		--tests quick $(ARGS)
+test-release: setup  ## the long matrices and programs, which run weekly and before a release; ARGS=
+	$(PYTEST) -m "release" --durations 10 $(ARGS)
+
+test-all: setup  ## test, test-rest and test-release together, with a report in build/tests.xml; ARGS=
+	$(PYTEST) -m "not ($(OWN_TARGET))" --durations 10 --junitxml build/tests.xml $(ARGS)
+
+test-floor:  ## the quick tests and those of Keras 2, on the oldest versions; needs micromamba; FLOOR= ARGS=
+	@GOSSIP_TESTS_SLOWER=$(SLOWER) WORKERS=$(WORKERS) PYTEST_ADDOPTS='-m "$(FLOOR)"' \
+		python3 tools/matrix.py floor --keep --tests all $(ARGS)
 
 test-ddp:  ## install PyTorch and this package only, in build/ddp-env, and train under torchrun
 	$(ANY_PYTHON) -m venv --clear build/ddp-env
@@ -101,10 +109,10 @@ bundle:  ## pack test-gpu and its wheels for a machine without a network; ARGS=
 	@$(ANY_PYTHON) tools/bundle.py $(ARGS)
 
 test-links: setup  ## the faults of links too, on hosts of their own; needs root
-	$(IN_VENV) GOSSIP_TESTS=links .venv/bin/python -m pytest -s tests/adapters/torch/test_torch_links.py tests/project/test_testbed_sites.py tests/adapters/shared/test_uplinks.py tests/rendezvous/test_shapes.py $(ARGS)
+	$(IN_VENV) .venv/bin/python -m pytest -s -m "links" $(ARGS)
 
 test-slurm: setup  ## the job scripts of examples/clusters on a real Slurm; needs root and Debian's Slurm; ARGS=
-	$(IN_VENV) GOSSIP_TESTS=slurm GOSSIP_TESTS_SLOWER=$(SLOWER) .venv/bin/python -m pytest tests/project/test_slurm.py $(ARGS)
+	$(IN_VENV) GOSSIP_TESTS_SLOWER=$(SLOWER) .venv/bin/python -m pytest -m "slurm" $(ARGS)
 
 test-ucx: setup  ## the transport's tests over UCX, with conda-forge's Open MPI; needs micromamba; ARGS=
 	@GOSSIP_TESTS_SLOWER=$(SLOWER) .venv/bin/python tools/over_ucx.py $(ARGS)
@@ -135,10 +143,11 @@ results: setup  ## measure the other times in docs/results.md, and write its tab
 matrix:  ## build and try other versions, one combination after the other; ARGS="stacks newest"
 	@python3 tools/matrix.py $(ARGS)
 
-lint: setup  ## check style and types
+lint: setup  ## check style, types, documents and docstrings
 	.venv/bin/ruff format --check .
 	.venv/bin/ruff check .
 	.venv/bin/mypy
+	$(IN_VENV) .venv/bin/python -m pytest -q -m "prose"
 
 docs: build/docs-env/installed  ## build the manual and the API reference into build/site; needs no set-up
 	NO_MKDOCS_2_WARNING=1 build/docs-env/bin/python -m mkdocs build --strict

@@ -6,7 +6,6 @@ import ctypes
 import gc
 import os
 import re
-import time
 import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -14,12 +13,14 @@ from importlib.util import find_spec
 from typing import Any
 
 import numpy as np
-import parts
 import pytest
+import tiers
 import warm
 from hypothesis import settings
 from launch import environment
 from which_keras import KERAS_2
+
+from benchmarks.testbed import refusal
 
 # CUDA builds of PyTorch bring Triton, which crashes if TensorFlow was loaded before it.
 with suppress(ImportError):
@@ -46,23 +47,15 @@ WHOLE = (
 OF_LAUNCHERS = ("OMPI_COMM_WORLD_SIZE", "OMPI_UNIVERSE_SIZE", "PMIX_NAMESPACE")
 """Variables that Open MPI sets in its ranks, also in a process that has started it by itself."""
 
-STARTED = time.monotonic()
-
 JOB = re.compile(r"(\d+)x\w+-(?:node|world)(-tensorflow|-keras-torch)?(?:-sites-\S+)?\]$")
 """Matches the end of a test's id. Its groups, the ranks and the adapter, identify a launch."""
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", choices=parts.PARTS, help="see tests/helpers/parts.py; default: all")
-    parser.addoption("--time-limit", type=float, help="seconds after which the rest is skipped")
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Start no test after ``--time-limit``; the summary says how many were left out."""
-    limit = item.config.getoption("time_limit")
-    if limit is not None and time.monotonic() > STARTED + limit:
-        pytest.skip("NOT RUN: the time limit has passed")
+    """Fail a test of links on a machine that cannot make hosts; a skip would leave it green."""
+    if item.get_closest_marker("links") and (reason := refusal()):
+        pytest.fail(reason, pytrace=False)
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -95,8 +88,9 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
     return Scheduling(config, log)
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out the tests of the other Keras and other parts; skipped ones would still launch."""
+    """Give each row its tier, and leave out the tests of the other Keras, which would launch."""
 
     def of_the_other(item: pytest.Item) -> bool:
         job = item.callspec.params.get("job") if hasattr(item, "callspec") else None
@@ -104,15 +98,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         marked = item.get_closest_marker("keras3" if KERAS_2 else "keras2") is not None
         return marked or (KERAS_2 and on_torch)
 
-    is_slow = {
-        item.nodeid: item.get_closest_marker("slow") is not None
-        for item in items
-        if not of_the_other(item)
-    }
-    part = config.getoption("part")
-    chosen = parts.choose(part, is_slow, parts.stored_durations()) if part else is_slow.keys()
-    config.hook.pytest_deselected(items=[item for item in items if item.nodeid not in chosen])
-    items[:] = [item for item in items if item.nodeid in chosen]
+    config.stash[tiers.COLLECTED] = tiers.resolve(items)
+    config.hook.pytest_deselected(items=[item for item in items if of_the_other(item)])
+    items[:] = [item for item in items if not of_the_other(item)]
 
 
 def pytest_collection_finish() -> None:

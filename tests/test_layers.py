@@ -158,16 +158,16 @@ def test_every_unit_has_a_layer() -> None:
     assert units <= set(LAYER_OF), "give new units a layer here and a line in ARCHITECTURE.md"
 
 
-@pytest.mark.parametrize("path", FILES, ids=str)
-def test_imports_go_down_only(path: Path) -> None:
-    here = unit(path)
-    for one in imports(path):
-        there = unit_of(one.module)
-        if there is None or there == here or one.typing_only or here not in LAYER_OF:
-            continue
-        assert LAYER_OF[there] < LAYER_OF[here], (
-            f"gossip_hvd/{path}:{one.line} imports {one.module}: {there} is not below {here}"
-        )
+def test_imports_go_down_only() -> None:
+    for path in FILES:
+        here = unit(path)
+        for one in imports(path):
+            there = unit_of(one.module)
+            if there is None or there == here or one.typing_only or here not in LAYER_OF:
+                continue
+            assert LAYER_OF[there] < LAYER_OF[here], (
+                f"gossip_hvd/{path}:{one.line} imports {one.module}: {there} is not below {here}"
+            )
 
 
 def test_imports_have_no_cycles() -> None:
@@ -191,20 +191,21 @@ def test_imports_have_no_cycles() -> None:
             del left[path]
 
 
-@pytest.mark.parametrize("path", FILES, ids=str)
-def test_external_libraries_are_imported_in_one_place(path: Path) -> None:
-    for one in imports(path):
-        importers = IMPORTERS.get(one.module.split(".")[0])
-        assert importers is None or one.typing_only or str(path).startswith(importers), (
-            f"gossip_hvd/{path}:{one.line} imports {one.module}: only {' and '.join(importers)} may"
-        )
+def test_external_libraries_are_imported_in_one_place() -> None:
+    for path in FILES:
+        for one in imports(path):
+            importers = IMPORTERS.get(one.module.split(".")[0])
+            assert importers is None or one.typing_only or str(path).startswith(importers), (
+                f"gossip_hvd/{path}:{one.line} imports {one.module}: only {importers} may"
+            )
 
 
-@pytest.mark.parametrize("path", FILES, ids=str)
-def test_files_begin_with_a_sentence(path: Path) -> None:
-    doc = ast.get_docstring(nodes_of(path)[0])
-    assert doc, "the module needs a docstring whose first sentence says what it is for"
-    assert doc.splitlines()[0].endswith((".", "?")), "the first line must be a complete sentence"
+@pytest.mark.prose
+def test_files_begin_with_a_sentence() -> None:
+    for path in FILES:
+        doc = ast.get_docstring(nodes_of(path)[0])
+        assert doc, f"gossip_hvd/{path} needs a docstring that says what it is for"
+        assert doc.splitlines()[0].endswith((".", "?")), f"gossip_hvd/{path}: no complete sentence"
 
 
 def test_only_one_kind_of_session_knows_that_nodes_may_be_lost() -> None:
@@ -262,21 +263,25 @@ PICKLING = {
 }
 """Methods of mpi4py that pickle Python values. Those for arrays begin with a capital letter."""
 
+PICKLERS = {"pickle", "marshal", "shelve", "dill", "joblib"}
+
 LOADERS = {"torch.load", "np.load", "numpy.load", "joblib.load", "eval", "exec", "compile"}
 """Functions that may execute code from the data that they read."""
 
 
-@pytest.mark.parametrize("path", FILES, ids=str)
-def test_only_operations_on_objects_use_pickle(path: Path) -> None:
-    for one in imports(path):
-        assert one.module.split(".")[0] not in ("pickle", "marshal", "shelve", "dill", "joblib")
-        if one.module == "cloudpickle":
-            assert path.name == "functions.py"
-    for node in nodes_of(path):
-        if isinstance(node, ast.Call):
-            assert ast.unparse(node.func) not in LOADERS, f"gossip_hvd/{path}:{node.lineno}"
-        if isinstance(node, ast.Attribute) and node.attr in PICKLING:
-            assert "comm" not in ast.unparse(node.value).lower(), f"gossip_hvd/{path}:{node.lineno}"
+def test_only_operations_on_objects_use_pickle() -> None:
+    for path in FILES:
+        for one in imports(path):
+            assert one.module.split(".")[0] not in PICKLERS, f"gossip_hvd/{path}:{one.line}"
+            if one.module == "cloudpickle":
+                assert path.name == "functions.py"
+        for node in nodes_of(path):
+            if isinstance(node, ast.Call):
+                assert ast.unparse(node.func) not in LOADERS, f"gossip_hvd/{path}:{node.lineno}"
+            if isinstance(node, ast.Attribute) and node.attr in PICKLING:
+                assert "comm" not in ast.unparse(node.value).lower(), (
+                    f"gossip_hvd/{path}:{node.lineno}"
+                )
 
 
 WIDEN_THEMSELVES = ("torch/core/operations/precision.py", "torch/core/device/top_k.py")
@@ -285,9 +290,9 @@ WIDEN_THEMSELVES = ("torch/core/operations/precision.py", "torch/core/device/top
 WIDENS = re.compile(r"\.double\(\)$|\b(to|type|as_tensor)\([^()]*torch\.(float64|double)\b")
 
 
-@pytest.mark.parametrize("path", [one for one in FILES if one.parts[0] == "torch"], ids=str)
-def test_tensors_are_widened_by_host_float64_only(path: Path) -> None:
+def test_tensors_are_widened_by_host_float64_only() -> None:
     """Other ways raise on a device without float64, or silently give zeros."""
-    for node in () if path.as_posix() in WIDEN_THEMSELVES else nodes_of(path):
-        if isinstance(node, ast.Call):
-            assert not WIDENS.search(ast.unparse(node)), f"gossip_hvd/{path}:{node.lineno}"
+    for path in [one for one in FILES if one.parts[0] == "torch"]:
+        for node in () if path.as_posix() in WIDEN_THEMSELVES else nodes_of(path):
+            if isinstance(node, ast.Call):
+                assert not WIDENS.search(ast.unparse(node)), f"gossip_hvd/{path}:{node.lineno}"

@@ -186,6 +186,7 @@ def test_the_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out == f"gossip_hvd {__version__}\n"
 
 
+@pytest.mark.prose
 def test_the_manual_lists_every_variable_with_its_default() -> None:
     page = (Path(__file__).parents[1] / "docs" / "clusters.md").read_text(encoding="utf-8")
     listed = dict(re.findall(rf"^\| `{PREFIX}(\w+)` \| (.*?) \|", page, re.MULTILINE))

@@ -63,12 +63,11 @@ def main() -> int:
     variables = {
         **os.environ,
         **SETTINGS,
-        "GOSSIP_TESTS": "ucx",
         "PATH": f"{environment.programs}{os.pathsep}{os.environ.get('PATH', os.defpath)}",
         "OPAL_PREFIX": f"{environment.folder}",
         "LD_LIBRARY_PATH": f"{environment.folder / 'lib'}",  # It beats Horovod's own search path.
     }
-    command = [f"{environment.python}", "-m", "pytest", *(sys.argv[1:] or TESTS)]
+    command = [f"{environment.python}", "-m", "pytest", "-m", "", *(sys.argv[1:] or TESTS)]
     return subprocess.run(command, env=variables, cwd=PROJECT, check=False).returncode
 
 

@@ -9,6 +9,10 @@ on:
 permissions:
   contents: read
 
+env:
+  # PyTorch's CPU build; the CUDA build would fill half of a runner's disk.
+  PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+
 concurrency:
   group: ${{ github.workflow }}-${{ github.ref }}
   cancel-in-progress: true

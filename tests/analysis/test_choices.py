@@ -50,6 +50,7 @@ def engine_of(method: Any, timing: str = "atc", nodes: int = 2) -> Any:
     return Simulation(Cluster.grouped(nodes, 1), method, LAYOUT, timing=timing).engines[0]
 
 
+@pytest.mark.prose
 def test_the_manual_has_todays_tables() -> None:
     assert not list(tables.outdated()), "run: python tools/tables.py"
     assert tables.choices() in (tables.ROOT / "docs/choosing.md").read_text(encoding="utf-8")
@@ -80,6 +81,7 @@ def test_auto_and_plan_choose_the_same_row_of_gossip(transfer: float, backward: 
     assert choose(GOSSIP, measured) == (of_method(planned.timing), planned.wire_dtype)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("transfer", "more", "name"),
     [
@@ -200,6 +202,7 @@ def test_the_overhead_of_a_step_is_what_a_hidden_link_leaves() -> None:
     assert round(overhead, 2) == STEP_OVERHEAD
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("more", "machines", "steps_alone", "steps", "stay"),
     [
@@ -241,6 +244,7 @@ def test_only_a_method_with_a_lead_pays_for_it_and_only_on_a_cpu(pcie, seconds) 
     assert new - old == pytest.approx(seconds, abs=1e-6)
 
 
+@pytest.mark.extended(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize("name", sorted(METHODS))
 def test_the_feature_matrix_says_what_the_engine_does(name: str) -> None:
     """The columns of Keras and of the tape are tried in ``test_tensorflow_loops.py``."""
@@ -269,6 +273,7 @@ def test_the_feature_matrix_says_what_the_engine_does(name: str) -> None:
     assert cells["lost nodes"] == "yes"  # The matrix's note says so.
 
 
+@pytest.mark.extended
 def test_the_matrix_begins_with_the_seed_papers_and_marks_what_was_not_compared() -> None:
     labels = [line.split(" | ")[0][2:].split(", ") for line in tables.features().splitlines()[2:5]]
     first = [*labels[0][:2], labels[1][0], labels[2][0]]
@@ -284,6 +289,7 @@ def test_the_literal_types_list_what_is_accepted() -> None:
     assert set(get_args(options.NanPolicy)) == set(NAN_POLICIES)
 
 
+@pytest.mark.extended
 def test_quantized_allreduce_is_another_name(capsys: pytest.CaptureFixture[str]) -> None:
     names = ("quantized_allreduce", "rounded_allreduce")
     assert method_of(names[0], bits=3) == RoundedAllReduce(3)

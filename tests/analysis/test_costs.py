@@ -72,6 +72,8 @@ def simulated(name: str, timing: str, wire: str | None, steps: int) -> Simulatio
     return sim
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(METHODS))
 def test_predicted_bytes_messages_and_memory_equal_the_engines(name: str) -> None:
@@ -192,6 +194,7 @@ def test_a_late_node_delays_those_that_wait_for_it() -> None:
     assert no_node == pytest.approx(1.0 + 1 / 4 / 2)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "run", json.loads(Path(__file__).with_name("measured_steps.json").read_text())
@@ -304,6 +307,7 @@ def test_plan_prints_a_table_and_a_reason(
     assert "\x1b" not in output, "output to a pipe has colours"
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_plan_sorts_all_steps_and_explains_those_above_its_choice(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch

@@ -80,6 +80,7 @@ sys.exit(main(["bench", *sys.argv[1:]]))
 """
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_info_and_bench_on_real_ranks(tmp_path: Path) -> None:
     file = tmp_path / "bench.json"
@@ -101,6 +102,7 @@ def test_info_and_bench_on_real_ranks(tmp_path: Path) -> None:
     assert all(one["measured"] > 2e-3 for one in found["steps"])
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_bench_needs_two_nodes() -> None:
     done = launch(
@@ -112,6 +114,7 @@ def test_bench_needs_two_nodes() -> None:
     assert "there is one node" in done.err
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_bench_measures_between_and_inside_declared_sites(tmp_path: Path) -> None:
     file, environ = tmp_path / "b.json", {"GOSSIP_HVD_NODE_SIZE": "1", "GOSSIP_HVD_SITES": "0,2;1"}
@@ -136,6 +139,7 @@ def printed_commands(text: str) -> list[list[str]]:
     return [shlex.split(line, comments=True) for line in found]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_the_link_check_of_two_machines_and_every_command_that_it_prints(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -123,6 +123,7 @@ def test_a_slow_pair_is_named_and_a_late_rank_is_none(tmp_path: Path) -> None:
     assert any("(10 is usual): 0 to 1: 4 MB/s." in words for words, _ in report.sentences())
 
 
+@pytest.mark.extended
 def test_the_page_needs_no_other_file(tmp_path: Path) -> None:
     first, second = made(tmp_path, rate={(0, 1): 4e6}), made(tmp_path, name="_<b>&'$^$名")
     text = page([Report(first), Report(second)])
@@ -192,6 +193,7 @@ def test_a_constant_has_an_axis_from_zero(tmp_path: Path) -> None:
     assert "−" not in text
 
 
+@pytest.mark.extended
 def test_a_prediction_is_shown_beside_what_was_measured(tmp_path: Path) -> None:
     report = Report(made(tmp_path))
     report.predicted = predicted(report, Speeds(bandwidth=1e3))
@@ -288,6 +290,7 @@ def in_two_sites(folder: Path) -> Run:
     return replace(made(folder), nodes=((0, 1), (2, 3)), machines=machines)
 
 
+@pytest.mark.extended
 def test_the_load_of_an_uplink_counts_only_what_leaves_its_site(tmp_path: Path) -> None:
     report = Report(in_two_sites(tmp_path))
     report.bandwidth = 3e6

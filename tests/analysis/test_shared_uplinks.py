@@ -108,6 +108,7 @@ def test_fast_machines_inside_a_site_are_no_site() -> None:
         assert network.found() == network.sites, seed
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "options",
     [

@@ -34,6 +34,7 @@ def early(monkeypatch):
     return counts
 
 
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize(("name", "wire"), [*((name, None) for name in EARLY), *WIRES])
 def test_without_clipping_it_has_the_bits_of_blocking(name, wire, early):
     row, task = ROWS[name], Quadratic.draw(4, 1.0)
@@ -47,6 +48,7 @@ def test_without_clipping_it_has_the_bits_of_blocking(name, wire, early):
     assert early["mean" if row.method.needs.replicated else "gossip"]
 
 
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize(
     ("name", "wire", "n"),
     [*((name, None, n) for name, n in zip(EARLY, cycle((4, 5)))), *((*one, 3) for one in WIRES)],

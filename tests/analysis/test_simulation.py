@@ -152,6 +152,7 @@ def test_the_loss_falls_and_all_reduce_keeps_nodes_equal() -> None:
         assert (points[-1].disagreement == 0) == (name == "allreduce")
 
 
+@pytest.mark.extended
 def test_training_on_a_convex_problem_reaches_the_known_solution() -> None:
     problem = Quadratic(6, elements=64, noise=0, spread=1.0, condition=3)
     points = run(Gossip("complete"), problem, 6, 400)
@@ -159,6 +160,7 @@ def test_training_on_a_convex_problem_reaches_the_known_solution() -> None:
     assert math.isnan(points[-1].merged_accuracy)
 
 
+@pytest.mark.extended
 def test_on_a_convex_problem_the_mean_model_does_not_depend_on_the_method() -> None:
     """All nodes have the same curvature, so the mean gradient is the gradient at the mean."""
     losses = {
@@ -168,6 +170,7 @@ def test_on_a_convex_problem_the_mean_model_does_not_depend_on_the_method() -> N
     assert [*losses.values()] == pytest.approx([losses["allreduce"]] * 7, rel=1e-4)
 
 
+@pytest.mark.extended(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize(
     "method",
     [method_of("allreduce"), LocalSGD(period=4), Gossip("ring"), GossipGraD(), SGP(), Ceca()],
@@ -208,6 +211,7 @@ def test_stale_exchanges_share_the_link() -> None:
 # The command -----------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_the_command_writes_its_curves(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     files = {kind: tmp_path / f"curves.{kind}" for kind in ("json", "csv", "png")}
     asked = "simulate --method gossip_pga --option base=crossover --option period=3 --nodes 6"
@@ -258,6 +262,7 @@ def test_options_may_belong_to_the_base_method_or_change_with_the_round(
     assert method in " ".join(capsys.readouterr().out.split())
 
 
+@pytest.mark.extended
 def test_the_command_stops_and_reports_when_training_diverges(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

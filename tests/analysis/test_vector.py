@@ -37,6 +37,8 @@ AT_ONCE = [(name, "atc", "float16") for name in ("gossip star", "ceca", "sgp ran
 NARROW = [(*case, wire) for case, wire in zip(CASES, cycle(WIDTHS), strict=False)]
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "timing", "wire"), LATEST + AT_ONCE + NARROW)
 def test_rounded_and_late_values_are_those_of_the_engine(name: str, timing: str, wire: str) -> None:
@@ -90,6 +92,7 @@ class ByOwner(LocalSGD):
             slots[WEIGHTS][...] += min({0, 1, 2, 3, 4} - {*arrival.peers})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", [ByNorm(), ByPeer(), ByMessage(), ByOwner(period=2)], ids=repr)
 @pytest.mark.parametrize("timing", ["atc", "awc"])
 def test_a_method_that_cannot_mix_many_nodes_at_once_is_correct_and_named(

@@ -86,6 +86,7 @@ def test_a_default_of_fast_math_is_turned_off(source, monkeypatch, caplog, flags
     assert not caplog.messages
 
 
+@pytest.mark.extended
 @needs_gcc
 @pytest.mark.parametrize("flags", FAST_MATH)
 def test_a_compiler_that_insists_on_fast_math_is_not_used(source, monkeypatch, caplog, flags):

@@ -84,6 +84,7 @@ def test_cells_of_large_fields_use_the_memory_of_their_tensor() -> None:
 EXAMPLES = ["crossover", "sgp", "gossip_pga", "slowmo", "decentlam", "ceca"]
 
 
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "timing"),

@@ -324,6 +324,7 @@ def stopping_at(
     return made
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_complete_checkpoint_exists_whenever_a_job_is_killed(tmp_path: Path) -> None:
     """A child process is killed before each of its system calls; then another job saves."""
@@ -349,6 +350,7 @@ def test_a_complete_checkpoint_exists_whenever_a_job_is_killed(tmp_path: Path) -
     assert stop > 20
 
 
+@pytest.mark.extended
 def test_an_error_in_any_system_call_is_named_and_leaves_no_files(tmp_path: Path) -> None:
     def fail() -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
@@ -402,6 +404,7 @@ json_values: Any = st.recursive(
 )
 
 
+@pytest.mark.extended
 @settings(max_examples=repeats(300), deadline=None)
 @given(
     st.binary(max_size=200)
@@ -421,6 +424,7 @@ def test_any_bytes_are_a_valid_manifest_or_are_refused(data: bytes) -> None:
     assert len(found.files) == len(found.nodes)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @settings(
     max_examples=200, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
@@ -561,6 +565,7 @@ plain_values: Any = st.recursive(
 )
 
 
+@pytest.mark.extended
 @given(plain_values)
 def test_plain_state_is_restored_unchanged(value: Any) -> None:
     tree, named = flatten(value, (np.ndarray,))

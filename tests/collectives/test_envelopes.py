@@ -157,6 +157,7 @@ def as_sent_by(one: Request | StepReport, rank: int) -> Request | StepReport:
     return one
 
 
+@pytest.mark.extended
 @settings(max_examples=repeats(1000))
 @given(messages)
 def test_any_bytes_are_requests_for_the_coordinator_or_are_refused(
@@ -177,6 +178,7 @@ def test_any_bytes_are_requests_for_the_coordinator_or_are_refused(
         assert decode_responses(0, encode(responses)) == responses
 
 
+@pytest.mark.extended
 @settings(max_examples=repeats(1000))
 @given(messages | requests().map(lambda one: encode([Response(one, values=one.values)])))
 def test_any_bytes_are_responses_or_are_refused(data: bytes) -> None:

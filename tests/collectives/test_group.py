@@ -9,6 +9,7 @@ from itertools import accumulate
 from typing import Any
 
 import numpy as np
+import pytest
 from numpy.typing import NDArray
 from rank import Rank
 from ranks import Job, on_ranks
@@ -59,6 +60,7 @@ def reduced(ranks: Sequence[int], length: int, dtype: str, op: str) -> NDArray[A
 JOBS = [Job(ranks) for ranks in HOSTS]
 
 
+@pytest.mark.extended
 @on_ranks(JOBS, bare=True)
 def test_allreduce(me: Rank) -> None:
     for group in groups(me):
@@ -77,6 +79,7 @@ def test_allreduce(me: Rank) -> None:
                     )
 
 
+@pytest.mark.extended
 @on_ranks(JOBS, bare=True)
 def test_a_large_allreduce_uses_the_ring_of_hosts(me: Rank) -> None:
     for group in groups(me):
@@ -97,6 +100,7 @@ def test_a_large_allreduce_uses_the_ring_of_hosts(me: Rank) -> None:
                     )
 
 
+@pytest.mark.extended
 @on_ranks(JOBS, bare=True)
 def test_allreduce_gives_every_rank_the_same_bits(me: Rank) -> None:
     for group in groups(me):
@@ -130,6 +134,7 @@ def test_broadcast(me: Rank) -> None:
                 assert np.array_equal(found, values(root, length, "uint8"))
 
 
+@pytest.mark.extended(except_rows="4x1-node")
 @on_ranks(JOBS, bare=True)
 def test_a_broadcast_of_many_arrays_shows_its_progress(me: Rank) -> None:
     lengths = (*LENGTHS, 3_000_001)

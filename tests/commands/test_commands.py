@@ -99,6 +99,7 @@ def test_json_has_no_infinity(
     assert (warning["value"], warning["from"]) == (10.0, "Horovod's")
 
 
+@pytest.mark.extended
 def test_a_narrow_terminal_shows_the_columns_in_several_tables(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,6 +114,7 @@ def test_a_narrow_terminal_shows_the_columns_in_several_tables(
     assert len([line for line in lines if line.startswith(" post_local_sgd  ")]) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_output_may_end_early_and_a_terminal_may_lack_letters() -> None:
     command = [sys.executable, "-m", "gossip_hvd", "peers", "--nodes", "64", "--rounds", "64"]

@@ -38,6 +38,7 @@ def flowing(text):
     return " ".join(text.split())
 
 
+@pytest.mark.prose
 def test_two_machines_shows_what_plan_prints_first(plan):
     page = (ROOT / "docs" / "two-machines.md").read_text(encoding="utf-8")
     words, shown = re.search(

@@ -37,6 +37,7 @@ def work(name: str, nodes: int) -> tuple[int, int]:
         tracemalloc.stop()
 
 
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize("name", METHODS)
 def test_the_work_of_a_plan_is_linear_in_the_nodes(name: str) -> None:
     nodes = 1500  # n² is beyond both limits.

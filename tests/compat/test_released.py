@@ -85,6 +85,7 @@ def test_plan_without_a_model_prints_the_peers(
     assert "expected --model-mb and --compute-ms" in capsys.readouterr().err
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("release", RELEASES)
 def test_records_are_read(release: str, capsys: pytest.CaptureFixture[str]) -> None:
     with stored_by(release) as folder:
@@ -93,6 +94,7 @@ def test_records_are_read(release: str, capsys: pytest.CaptureFixture[str]) -> N
     assert (found["first"], found["refused"]) == (1, [])
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("release", RELEASES[1:])
 def test_observed_runs_and_measured_clusters_are_read(
@@ -107,6 +109,7 @@ def test_observed_runs_and_measured_clusters_are_read(
         assert "2 nodes of 1 rank" in capsys.readouterr().out
 
 
+@pytest.mark.prose
 def test_the_table_of_formats_has_todays_versions() -> None:
     page = (Path(__file__).parents[2] / "docs/compatibility.md").read_text()
     formats = {

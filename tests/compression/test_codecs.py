@@ -113,6 +113,7 @@ def test_every_codec_has_a_row():
     assert set(CODECS) == set(TABLE)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("timing", ["atc", "awc"])
 @pytest.mark.parametrize("name", GOSSIP)
 def test_gossip(name, timing):
@@ -196,6 +197,7 @@ def test_a_codec_is_refused_where_it_cannot_work():
         Simulation(CLUSTER, Mean("int8"), LAYOUT).train(lambda _, x: x, lambda _: None)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float64"])
 @pytest.mark.parametrize("name", ["allreduce", "rounded_allreduce", "rotated_allreduce"])
 def test_cutting_large_tensors_for_the_pipeline_changes_no_bit(name, dtype, monkeypatch):

@@ -36,6 +36,7 @@ def read(width, message, near, offset, out=None):
     return distances
 
 
+@pytest.mark.extended
 @widths
 @settings(max_examples=150, deadline=None)
 @given(

@@ -21,6 +21,7 @@ def run(job: Job, turns: float) -> None:
         job.run_turn()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("busy", [0, 2])
 @pytest.mark.parametrize("another_ends", [False, True])
 def test_the_others_wait_for_a_busy_rank_also_during_a_ballot(busy, another_ends) -> None:
@@ -36,6 +37,7 @@ def test_the_others_wait_for_a_busy_rank_also_during_a_ballot(busy, another_ends
     assert all(one.view.ranks == remaining for one in job.members.values())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("event", "cause"),
     [

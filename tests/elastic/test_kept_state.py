@@ -39,6 +39,7 @@ def weights_of(engine: Engine) -> np.ndarray:
     return engine.ctx.values.memory[WEIGHTS].view(np.float64).copy()
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("timing", ["atc", "awc"])
 def test_every_outer_step_has_the_momentum_of_those_before(timing, monkeypatch):
@@ -81,6 +82,7 @@ def test_every_outer_step_has_the_momentum_of_those_before(timing, monkeypatch):
     assert ends["checked"] > 16
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize(("timing", "ratio"), [("atc", 20), ("awc", 20), ("awc", "auto")])
 def test_sparse_nodes_share_one_model_without_a_dense_mean(timing, ratio, monkeypatch):
@@ -103,6 +105,7 @@ def test_sparse_nodes_share_one_model_without_a_dense_mean(timing, ratio, monkey
     assert ends["beside rounds"]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("method", [Sparse(20, gain=1.0), DiLoCo(period=6)], ids=lambda m: m.name)
 def test_a_new_node_gets_the_state_without_a_commit_whenever_another_dies(method, monkeypatch):

@@ -148,6 +148,7 @@ def test_a_rank_ignores_a_decision_that_is_older_than_its_promise() -> None:
     assert receive(Voter(2, view, promised=new), 0, decision, known)[0].excluded
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_ranks_agree_whichever_ranks_are_lost_and_when() -> None:
     wanted = {
@@ -221,6 +222,7 @@ def test_two_nodes_that_start_at_once_join_one_after_the_other() -> None:
     assert job.members[0].view.ranks == {0, 1} | new
 
 
+@pytest.mark.extended
 def test_a_new_node_ends_if_one_of_its_ranks_is_lost() -> None:
     job = losses.Job(0, Cluster.grouped(4, 2))
     first, second = job.start_node()
@@ -233,6 +235,8 @@ def test_a_new_node_ends_if_one_of_its_ranks_is_lost() -> None:
     )
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", losses_training.NAMES)
 def test_every_method_continues_on_the_remaining_nodes(name: str) -> None:
@@ -242,6 +246,7 @@ def test_every_method_continues_on_the_remaining_nodes(name: str) -> None:
     assert fired, "no reset has held up a message"
 
 
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["crossover", "allreduce", "rounded_allreduce"])
 def test_nodes_may_be_lost_during_backward(name: str, monkeypatch: pytest.MonkeyPatch) -> None:

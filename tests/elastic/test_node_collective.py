@@ -79,6 +79,7 @@ def calls(monkeypatch):
     return found
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_broadcasts_are_begun_by_all_ranks_of_a_node_or_by_none(calls, monkeypatch):
     finish, dropped = DeviceGather._finish_broadcasts, Counter()

@@ -85,6 +85,7 @@ def require_agreement(job: TolerantJob, undisturbed: TolerantJob | None = None) 
         assert all(job.weights[r][:usual] == undisturbed.weights[r][:usual] for r in job.alive)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", JOBS)
 def test_survivors_agree_after_every_step_whenever_a_node_dies(name, fetched):
@@ -100,6 +101,7 @@ def test_survivors_agree_after_every_step_whenever_a_node_dies(name, fetched):
     assert outcomes.keys() == {"fetched", "not fetched"}
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("sizes", [(1, 1, 1), (2, 1, 2)], ids=str)
 def test_survivors_take_the_same_outer_steps_whenever_a_node_dies_in_one(sizes, fetched):
@@ -130,6 +132,7 @@ def lacks_a_result(job: TolerantJob, rank: int) -> bool:
     return nodes._transactions.behind and nodes._missing_result() is not None
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize(("method", "timing"), [(SPARSE, "delayed"), (AllReduce(), "blocking")])
 def test_a_round_is_dropped_if_all_that_have_its_result_die_too(method, timing):
@@ -164,6 +167,7 @@ def test_the_check_fails_if_survivors_drop_a_round_that_one_has_applied(monkeypa
         require_agreement(job.finish())
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("staleness", [1, 2])
 def test_survivors_agree_also_if_they_apply_rounds_in_different_steps(staleness):
@@ -174,6 +178,7 @@ def test_survivors_agree_also_if_they_apply_rounds_in_different_steps(staleness)
         assert all(job.weights[r] == job.weights[node[0]] for node in job.survivors for r in node)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_merge_ends_alike_on_all_survivors_whenever_a_node_dies():
     make = partial(TolerantJob, (2, 1, 2), SPARSE, "delayed", steps=2)
@@ -203,6 +208,7 @@ CONDITIONS = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("condition", CONDITIONS)
 @pytest.mark.parametrize("option", DELAYED)

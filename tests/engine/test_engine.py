@@ -248,6 +248,7 @@ def test_one_node_exchanges_nothing(method: str, timing: str) -> None:
 # The sum ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("largest", [ALIGN, 3 * ALIGN, 1 << 30])
 @pytest.mark.parametrize("wire", WIRES)
@@ -375,6 +376,7 @@ def test_the_smallest_models(timing: str, elements: int) -> None:
 # Delivery --------------------------------------------------------------------------------------
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("timing", ["atc", "awc"])
 @pytest.mark.parametrize(
@@ -398,6 +400,7 @@ def test_no_order_of_delivery_changes_a_bit(cluster: Cluster, seeds: int, timing
     assert len(outcomes) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("wire", [None, "bfloat16", "int8"])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float64"])
 def test_cells_that_arrive_before_the_step_give_the_same_bits(dtype: str, wire: str | None) -> None:
@@ -500,6 +503,7 @@ def test_stale_rounds_equal_the_recursion_bit_by_bit(
 LATE_GRAPHS = [(2, "ring"), (4, "ring"), (4, "one_peer_exponential"), (5, "complete")]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "topology", "staleness"),
@@ -518,6 +522,7 @@ def test_nodes_that_are_always_late_reach_agreement(
     np.testing.assert_allclose(sim.nodes(), np.tile(rows.mean(axis=0), (nodes, 1)), atol=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("cluster", [equal_nodes(3), UNEVEN], ids=["3x1", "uneven"])
 def test_stale_rounds_keep_the_sum_in_every_order_of_delivery(cluster: Cluster) -> None:
@@ -606,6 +611,7 @@ def train(sim: Simulation, skips: dict[int, set[int]], steps: int) -> None:
     raise AssertionError({rank: sim.engines[rank].pending for rank in going})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("cluster", "timing", "staleness"),
     [
@@ -811,6 +817,7 @@ def test_average_drains_first() -> None:
 # Memory ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cluster", [equal_nodes(4), equal_nodes(3, 2), UNEVEN])
 @pytest.mark.parametrize(
     ("timing", "wire", "received", "sent"),

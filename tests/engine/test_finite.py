@@ -62,6 +62,7 @@ def test_the_largest_numbers_are_finite(dtype: type) -> None:
     assert finite(-largest)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("bad", BAD)
 @pytest.mark.parametrize("timing", ["atc", "awc"])
 @pytest.mark.parametrize("wire", [None, "bfloat16", "int8"])
@@ -94,6 +95,7 @@ def test_ignore_mixes_values_that_are_not_finite() -> None:
     assert all(np.isnan(row).any() for row in sim.nodes())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("timing", ["atc", "awc"])
 @pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("topology", [Ring(), RandomMatching()], ids=str)
@@ -132,6 +134,7 @@ def test_skip_is_refused_if_it_would_change_the_sum(method: Method) -> None:
             sim.step()
 
 
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "timing"), rows.CASES)
 def test_an_infinity_that_all_nodes_have_stays_where_it_is(name: str, timing: str) -> None:

@@ -62,6 +62,7 @@ def waiting(ends, since, compute=COMPUTE):
     return 1 - compute / np.diff(ends[ends >= since]).mean()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("changes", "ratios"),
     [
@@ -89,6 +90,7 @@ def test_a_slow_machine_is_not_taken_for_a_slow_link(frequent_probes):
     assert follow(replace(JOB, bandwidth=2.3 * AT_250, straggler=0.5, steps=30))[0] == []
 
 
+@pytest.mark.release
 def test_steps_hardly_wait_in_the_minute_after_the_bandwidth_has_halved():
     def watch(board):
         board.network.bandwidth = AT_250 * (2.3 if board.network.now < 2 else 1.15)
@@ -98,6 +100,7 @@ def test_steps_hardly_wait_in_the_minute_after_the_bandwidth_has_halved():
     assert waiting(ends, 2) < 0.05
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("nodes", "ranks"), [(2, 2), (3, 1)])
 def test_slow_steps_call_for_a_probe_at_once(nodes, ranks):
     def watch(board):

@@ -13,6 +13,8 @@ from gossip_hvd.methods import METHODS
 GOLDEN = json.loads((Path(__file__).parents[1] / "golden" / "training.json").read_text())
 
 
+@pytest.mark.extended(except_rows="^crossover]")
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad|allreduce|sparse")
 @pytest.mark.parametrize("name", sorted({case.split()[0] for case in GOLDEN}))
 def test_results_are_those_of_the_release(name):
     assert {str(case) for case in cases(name)} == {c for c in GOLDEN if c.split()[0] == name}

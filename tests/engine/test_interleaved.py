@@ -73,6 +73,7 @@ def test_an_exact_mean_has_the_bits_of_the_release(timing):
     assert reduced(sim) == RELEASED["allreduce"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", ["rounded_allreduce", "rotated_allreduce"])
 def test_a_quantized_mean_keeps_its_error_and_an_old_state_its_bits(name):
     new, old = simulation(name), simulation(name)
@@ -86,6 +87,7 @@ def test_a_quantized_mean_keeps_its_error_and_an_old_state_its_bits(name):
     assert errors[0] == pytest.approx(errors[1], rel=0.02)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", RELEASED)
 def test_both_simulators_agree(name):
     sim, fast = simulation(name), VectorSimulation(CLUSTER, method_of(name), LAYOUT)
@@ -94,6 +96,7 @@ def test_both_simulators_agree(name):
     assert fast.values(GRADIENTS).tobytes() == sim.nodes(GRADIENTS).tobytes()
 
 
+@pytest.mark.extended
 def test_the_delayed_mean_is_interleaved_in_both_simulators_unless_its_state_is_old():
     options = {"warm_up": 1, "directions": 2}
     sim, old = (simulation("split_allreduce", "delayed", **options) for _ in range(2))

@@ -22,6 +22,7 @@ def blocking(round_trip, nbytes, compute=0.05, **more):
     return TimedJob(**link, nbytes=nbytes, compute=compute, timing="blocking", **more)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("round_trip", [0.01, 0.04, 0.2])
 @pytest.mark.parametrize("nbytes", [2_048, 8_000_000])
 def test_a_blocking_round_takes_its_bytes_and_one_one_way_trip(round_trip, nbytes):
@@ -35,6 +36,7 @@ def test_the_two_stages_of_an_all_reduce_take_two_one_way_trips(name):
     assert waited == pytest.approx(0.1, abs=8 * POLL_INTERVAL)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("wire_dtype", [None, "int8"])
 @pytest.mark.parametrize(("rate", "round_trip"), [(125e6, 0.1), (25e6, 0.04), (25e6, 0.15)])
@@ -78,6 +80,8 @@ def test_auto_does_not_quantize_against_latency():
 ONE_OF_EACH = {(type(ROWS[name].method), timing): (name, timing) for name, timing in CASES}
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize("wire_dtype", [None, "int8"])
 @pytest.mark.parametrize(("name", "timing"), ONE_OF_EACH.values())
 def test_no_value_depends_on_fragments_and_credit(name, timing, wire_dtype):

@@ -46,6 +46,7 @@ def disagreement(wire: str | None, timing: str, distance: float, steps: int = 40
     return float(np.sqrt(np.mean(np.square(apart[10:])))) / distance
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @timings
 @pytest.mark.parametrize("distance", [1e-4, 1e-2])
@@ -86,6 +87,7 @@ def test_a_distant_node_needs_more_bytes_and_gets_correct_values(wire: str, timi
     assert off < 4 * 0.1 / WIDTHS[wire].reach
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @timings
 @wires

@@ -51,6 +51,7 @@ class Asked(Crossover):
         super().apply(state, arrival, slots)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("timing", ["atc", "awc"])
 @pytest.mark.parametrize("wire_dtype", [None, "int4", "bfloat16"])
 def test_padded_fields_have_the_bits_that_a_method_gives_to_their_copies(timing, wire_dtype):

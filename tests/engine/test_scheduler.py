@@ -141,6 +141,7 @@ def actions(case: str) -> list[str]:
     return lines
 
 
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize("case", CASES)
 def test_the_order_of_calls(case: str) -> None:
     assert actions(case) == json.loads(GOLDEN.read_text())[case]

@@ -64,6 +64,7 @@ STREAMS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", STREAMS, ids=lambda case: case.replace(" ", "-"))
 def test_an_exception_ends_the_job(case: str) -> None:
     body, printed = STREAMS[case]
@@ -118,6 +119,7 @@ def fail():
 TRACEBACK = re.compile(r"in fail\n(.*\n)*LookupError: no data")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("case", HOOKS, ids=lambda case: case.replace(" ", "-"))
 def test_the_traceback_is_printed_whatever_hooks_and_streams_are(case: str, when: str) -> None:
@@ -153,6 +155,7 @@ IN_THREADS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", IN_THREADS, ids=lambda case: case.replace(" ", "-"))
 def test_the_traceback_of_a_thread_is_printed_once(case: str) -> None:
     body, code = IN_THREADS[case]
@@ -194,6 +197,7 @@ if child:
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", CHILDREN, ids=lambda case: case.replace(" ", "-"))
 def test_a_forked_child(case: str) -> None:
     body, code, words = CHILDREN[case]
@@ -204,6 +208,7 @@ def test_a_forked_child(case: str) -> None:
     assert "the job ends" not in outcome.err
 
 
+@pytest.mark.extended
 def test_a_child_that_is_terminated_at_once_really_ends() -> None:
     body = (
         "record_on_sigterm(lambda *_: os._exit(8))\n"
@@ -268,6 +273,7 @@ handlers=
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", LOGGING, ids=lambda case: case.replace(" ", "-"))
 def test_the_reason_for_the_end_is_written_to_stderr_once(case: str) -> None:
     body = f"{FILE}{LOGGING[case]}\noutput.fail('no progress')\nos._exit(0)"

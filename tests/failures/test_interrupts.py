@@ -137,6 +137,7 @@ CASES = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.replace(" ", "-"))
 def test_an_interrupt(case: str) -> None:
     body, code, words = CASES[case]

@@ -160,6 +160,7 @@ values = st.recursive(
 )
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @IN_ONE_FOLDER
 @given(

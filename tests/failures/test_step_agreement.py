@@ -88,6 +88,7 @@ def run(seed, wish, nodes, asker, loses):
     return {rank: decision for rank, (_, decision) in found.items()}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("lost", [None, (0, 1), (2,)], ids=["none", "the coordinator", "another"])
 def test_all_survivors_decide_alike_after_the_same_step(lost):
     nodes = [(0, 1), (2,), (3, 4), (5,)]

@@ -202,6 +202,7 @@ def test_bytes_that_are_no_message_are_ignored(message: bytes) -> None:
     assert len(found[0][1]["text"]) < 3000
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("said", "words"),
@@ -233,6 +234,7 @@ def test_the_peer_is_asked_and_its_answer_is_reported(
         assert time.monotonic() - since < 20
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("travels", [False, True])
 def test_a_wait_for_a_rank_that_has_left_continues_while_data_may_be_in_flight(

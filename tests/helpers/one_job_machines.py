@@ -32,7 +32,7 @@ class Job(Machines):
         self._program = PROGRAMS / f"one_job_{kind}.py"
 
     def run(self, name, options=(), **settings):
-        """Start the machine "a", which is the first, or "b"."""
+        """Start the machine "a", which is the first, or another."""
         environ = environment(uuid.uuid4().hex)
         if self._server == "transformers":
             environ |= warm.FOR_TRANSFORMERS

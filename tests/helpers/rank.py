@@ -14,19 +14,20 @@ import sys
 import time
 import traceback
 from collections.abc import Sequence
-from dataclasses import replace
+from contextlib import ExitStack
 from pathlib import Path
 from types import ModuleType
 from typing import Any
+from unittest import mock
 
 import numpy as np
-import predict_tiny_models  # noqa: F401
 from ranks import ADAPTERS, PATIENCE, Job
 from repeats import Case, half
 from which_keras import KERAS
 
-from gossip_hvd.job import session
-from gossip_hvd.transport import mpi
+from gossip_hvd.engine import backward
+from gossip_hvd.job import batching, context, session
+from gossip_hvd.transport import FAR, mpi
 
 
 class Rank:
@@ -100,7 +101,8 @@ def main(folder: Path) -> None:
         for entry in todo:
             faulthandler.dump_traceback_later(PATIENCE, exit=True)
             before = time.process_time()
-            failure = run(entry, comm)
+            with limits_of(entry["marks"]):
+                failure = run(entry, comm)
             seconds = time.process_time() - before
             verdict = {"id": entry["id"], "failure": failure, "seconds": seconds}
             log.write(json.dumps(verdict) + "\n")
@@ -111,6 +113,23 @@ def main(folder: Path) -> None:
             elif failures:
                 os._exit(1)
             faulthandler.cancel_dump_traceback_later()
+
+
+def limits_of(marks: Sequence[str]) -> ExitStack:
+    """A check has the settings that users get on a fast link, unless its marks say otherwise.
+
+    The link is not measured, since a busy machine would make it look slow in some runs.
+    """
+
+    def batch_bytes(world: Any, cluster: Any, _: Any) -> int:
+        is_slow = "slow_link" in marks or world.round_trip >= FAR
+        return 0 if is_slow or len(cluster.nodes) == 1 else batching.MAX_BATCH
+
+    patches = ExitStack()
+    patches.enter_context(mock.patch.object(context, "measure_batch_bytes", batch_bytes))
+    if "large_model" in marks:
+        patches.enter_context(mock.patch.object(backward, "MIN_PREDICTED", 0))
+    return patches
 
 
 def run(entry: dict[str, Any], comm: Any) -> str:
@@ -126,8 +145,7 @@ def run(entry: dict[str, Any], comm: Any) -> str:
             importlib.import_module(ADAPTERS[job.adapter][0]).init(
                 horovod_scope=job.scope, node_size=job.node_size, sites=job.sites
             )
-        twin = replace(job, scope="world" if job.scope == "node" else "node")
-        test.body(Rank(job, comm, twin in test.jobs))
+        test.body(Rank(job, comm, entry["has_twin"]))
         session.shutdown()
     except BaseException:
         return traceback.format_exc()

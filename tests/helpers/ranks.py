@@ -15,7 +15,7 @@ import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -79,6 +79,9 @@ ONE_NODE = [Job(2, "node", 2), Job(4, "world", None)]
 ALL = [*ALONE, *ONE_NODE, *PAIRS, *ODD, *UNEVEN]
 BOTH_SCOPES = [Job(4, "node", 2), Job(4, "world", 2)]
 
+THREE_NODES = [Job(3), Job(5, "node", 2), Job(5, "world", 2)]
+"""The fewest nodes on which gossip differs from the exact mean, also with several ranks a node."""
+
 FEW_RANKS = [Job(3, "node", 2), Job(2, "world")]
 """Two nodes in both scopes, for TensorFlow and Keras, where each rank traces for seconds."""
 EQUAL_NODES = [Job(4, "node", 2), Job(2, "world")]
@@ -108,7 +111,7 @@ def on_ranks(jobs: Sequence[Job], *, bare: bool = False) -> Callable[[Callable[.
 
         functools.update_wrapper(test, body, assigned=("__name__", "__module__", "__doc__"))
         del test.__wrapped__
-        test.body, test.bare, test.jobs = body, bare, jobs  # type: ignore[attr-defined]
+        test.body, test.bare = body, bare  # type: ignore[attr-defined]
         return test
 
     return decorate
@@ -134,12 +137,15 @@ _seconds: Counter[str] = Counter()
 def _verdicts(request: pytest.FixtureRequest, ranks: int, adapter: str) -> dict[str, str]:
     """For each test, the errors with their ranks, or an empty text if it passed on all ranks."""
     if (ranks, adapter) not in _known:
+        selected = {item.nodeid for item in request.session.items}
         todo = [
             {
                 "id": item.nodeid,
                 "file": str(item.path),
                 "check": item.originalname,
                 "job": asdict(item.callspec.params["job"]),
+                "has_twin": _twin_of(item) in selected,
+                "marks": [mark.name for mark in item.iter_markers()],
             }
             for item in request.session.items
             if isinstance(item, pytest.Function)
@@ -150,6 +156,13 @@ def _verdicts(request: pytest.FixtureRequest, ranks: int, adapter: str) -> dict[
         ]
         _known[ranks, adapter] = _run(ranks, adapter, todo)
     return _known[ranks, adapter]
+
+
+def _twin_of(item: pytest.Function) -> str:
+    """The id of the same check in a job that differs only in its scope."""
+    job = item.callspec.params["job"]
+    twin = replace(job, scope="world" if job.scope == "node" else "node")
+    return item.nodeid.replace(f"[{job}]", f"[{twin}]")
 
 
 def _run(ranks: int, adapter: str, todo: list[dict[str, Any]]) -> dict[str, str]:

@@ -66,6 +66,7 @@ def test_the_report_says_for_each_framework_where_gpu_tensors_are_averaged():
     ]
 
 
+@pytest.mark.extended(except_rows="keras-torch")
 @on_ranks([Job(2, adapter="tensorflow"), Job(2, adapter="keras-torch")], bare=True)
 def test_keras_takes_its_steps_and_notices_that_they_were_on_the_cpu(me):
     from unittest import mock
@@ -90,6 +91,7 @@ with with_ddp.process_group(2):
 """
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_under_torchrun_one_process_group_serves_both_node_sizes():
     pytest.importorskip("torch")

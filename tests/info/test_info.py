@@ -108,6 +108,7 @@ def test_a_missing_launcher_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     assert "is not on PATH" in found[0].words
 
 
+@pytest.mark.extended
 def test_a_launcher_of_another_mpi_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,6 +123,7 @@ def test_a_launcher_of_another_mpi_is_named(
     assert "belong to different MPIs" in found.words
 
 
+@pytest.mark.extended
 def test_ranks_that_fail_or_hang_are_reported_with_their_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -154,6 +156,7 @@ def test_horovod_without_mpi4py_is_named(monkeypatch: pytest.MonkeyPatch) -> Non
     assert (found.name, found.verdict) == ("mpi4py", "FAIL")
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(
     not list(Path(mpi4py.__file__).parent.glob("MPI.openmpi.*")),
     reason="this mpi4py is linked to its MPI, unlike the wheel",

@@ -104,6 +104,7 @@ def test_a_narrow_momentum_keeps_its_mean_and_its_use(width: str) -> None:
     assert predicted < narrow.sent.mean() / 40 < 1.25 * predicted
 
 
+@pytest.mark.extended
 @timings
 @pytest.mark.parametrize("width", WIDTHS)
 def test_a_narrow_history_gives_adam_no_large_steps(width: str, timing: str) -> None:
@@ -116,6 +117,7 @@ def test_a_narrow_history_gives_adam_no_large_steps(width: str, timing: str) -> 
     assert np.abs(narrow.values()).max() < 1.5 * np.abs(exact.values()).max()
 
 
+@pytest.mark.extended(except_rows="crossover|_pga|_aga|gossipgrad")
 @timings
 @pytest.mark.parametrize(
     ("name", "wire"), [("gossipgrad adam", "int6+int4"), ("pull adam", "int4")]

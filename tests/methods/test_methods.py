@@ -109,6 +109,8 @@ def test_without_a_soak_every_row_has_every_size_and_every_timing() -> None:
 # Every method ---------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @each
 def test_laws_of_every_round(name: str, timing: str, n: int) -> None:
     """Each round equals the reference and the vectorised run, and all ranks plan the same round."""
@@ -168,6 +170,8 @@ def _assert_stochastic(sent: Counter[Any], column: bool) -> None:
             assert given[key] == pytest.approx(taken[key], abs=1e-12)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @cases
 def test_the_mean_is_kept_and_disagreement_shrinks(name: str, timing: str) -> None:
@@ -188,6 +192,7 @@ def test_the_mean_is_kept_and_disagreement_shrinks(name: str, timing: str) -> No
         assert sim.nodes().std(axis=0).max() < 0.6 * first
 
 
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @cases
 def test_an_exact_average_during_training_counts_every_node_once(name: str, timing: str) -> None:
@@ -204,6 +209,8 @@ def test_an_exact_average_during_training_counts_every_node_once(name: str, timi
     assert len({sim.values(rank).tobytes() for rank in range(sim.cluster.size)}) == 1
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "timing", "spread"),
@@ -234,6 +241,8 @@ def test_converges_on_a_quadratic(name: str, timing: str, spread: float) -> None
         assert apart > 0.3
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @cases
 def test_resumes_bit_by_bit_from_plain_values(name: str, timing: str) -> None:
@@ -302,6 +311,7 @@ def deviation_after(method: Method, n: int, rounds: int, columns: Layout = LAYOU
     return float(np.abs(X - X.mean(axis=0)).max())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("n", [2, 3, 4, 5, 7, 8, 12])
 def test_ceca_is_exact_after_ceil_log2_rounds_for_any_n(n: int) -> None:
     rounds = math.ceil(math.log2(n))
@@ -313,6 +323,7 @@ def test_ceca_is_exact_after_ceil_log2_rounds_for_any_n(n: int) -> None:
         assert deviation_after(Ceca(1), n, rounds) < 1e-14
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("topology", "sizes"),
     [
@@ -345,6 +356,7 @@ def test_a_fixed_graph_contracts_by_its_second_singular_value(name: str | Topolo
         assert ratio == pytest.approx(singular[0] ** power, rel=1e-9)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("peers", ["uniform", "shift"])
 @pytest.mark.slow
 def test_crossovers_expected_contraction(peers: str) -> None:
@@ -370,6 +382,7 @@ def run(method: Method, n: int = 5, timing: str = "atc", steps: int = STEPS, **o
     return sim.nodes()
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_periodic_averages_with_extreme_options_equal_simpler_methods() -> None:
     assert np.array_equal(run(GossipPGA("crossover", math.inf)), run(Crossover()))
@@ -383,12 +396,14 @@ def test_periodic_averages_with_extreme_options_equal_simpler_methods() -> None:
     assert np.array_equal(run(fixed), run(GossipPGA("gossip", 3)))
 
 
+@pytest.mark.extended
 def test_averaging_weights_in_every_round_has_the_mean_of_allreduce() -> None:
     np.testing.assert_allclose(
         run(LocalSGD(period=1)).mean(axis=0), run(method_of("allreduce"))[0], rtol=1e-12
     )
 
 
+@pytest.mark.extended
 def test_neutral_options_change_nothing() -> None:
     assert np.array_equal(run(AdaptiveConsensus(power=0.0)), run(Gossip()))
     assert np.array_equal(run(Gossip(peers=1)), run(Gossip()))
@@ -418,6 +433,7 @@ def test_two_nodes_of_crossover_and_ceca_are_exact() -> None:
         np.testing.assert_allclose(X[0], X[1], rtol=1e-13)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("timing", ["atc", "awc"])
 @pytest.mark.parametrize("n", [2, 3, 5, 8])
 def test_crossover_with_unfair_peers_equals_its_reference(timing: str, n: int) -> None:
@@ -435,6 +451,7 @@ def test_crossover_with_unfair_peers_equals_its_reference(timing: str, n: int) -
 # Properties of single methods ------------------------------------------------------------------
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", ["random_push", UNEVEN])
 @pytest.mark.parametrize(("staleness", "in_step"), [(0, True), (2, True), (2, False)])
@@ -478,6 +495,7 @@ def test_sgp_masses_stay_exact_for_a_thousand_rounds() -> None:
         assert all(s.mass > 0 for s in states)  # type: ignore[attr-defined]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("method", [Gossip(), Crossover(), Ceca(), SGP(UNEVEN), GossipGraD()])
 @pytest.mark.parametrize("timing", ["atc", "awc"])
 @pytest.mark.parametrize("wire", ["bfloat16", "int4"])
@@ -495,6 +513,7 @@ def test_a_rounded_wire_keeps_the_mean(method: Method, timing: str, wire: str) -
     assert sim.nodes().std(axis=0).max() < 0.1
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_gradient_gossip_drifts_and_weight_gossip_does_not() -> None:
     apart = {}
@@ -512,6 +531,7 @@ def test_gradient_gossip_drifts_and_weight_gossip_does_not() -> None:
     assert apart["weights"] < 2
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_decentlam_removes_the_bias_of_momentum() -> None:
     """If nodes have different curvatures, local momentum ends further from the optimum."""
@@ -527,6 +547,7 @@ def test_decentlam_removes_the_bias_of_momentum() -> None:
     assert errors["decentlam"] < 0.5 * errors["gossip"]
 
 
+@pytest.mark.extended
 def test_parameters_may_have_different_learning_rates() -> None:
     """Columns have two different rates. The result equals that of two separate models."""
     rates = [0.1, 0.1, 0.02, 0.1, 0.02, 0.02]
@@ -556,6 +577,7 @@ def test_a_learning_rate_of_zero_causes_no_division_by_zero() -> None:
         assert np.isfinite(sim.nodes(MOMENTUM)).all()
 
 
+@pytest.mark.extended
 def test_aga_averages_less_often_as_the_loss_falls() -> None:
     row = Row(GossipAGA("gossip", initial=2, warm_up=4, longest=16), dense(reference.Dense))
     sim = simulation(row, 4, "atc")
@@ -580,6 +602,7 @@ def test_agas_rule_can_be_replaced() -> None:
     assert sim.engines[0].state.period == 5  # type: ignore[attr-defined]
 
 
+@pytest.mark.extended
 def test_bytes_sent_equal_the_documented_costs() -> None:
     """A node sends one model of M bytes to its peer, and 2M(n−1)/n bytes for a mean of PGA."""
     n, model = 8, LAYOUT.nbytes
@@ -653,6 +676,7 @@ def test_a_phase_whose_result_the_step_needs_is_not_delayed(timing: str) -> None
     np.testing.assert_allclose(sim.nodes()[:, 0], [4 / 3, 1, 2, 5 / 3], rtol=1e-6)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("staleness", [0, 1])
 @pytest.mark.parametrize("first", ["gossip", "sgp"])
 @pytest.mark.parametrize("later", [DecentLaM(), GossipGraD(payload="gradients")])

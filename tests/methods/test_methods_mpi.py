@@ -69,6 +69,8 @@ class OneRank:
         drive(engine.after_step())
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x1")
 @pytest.mark.slow
 @on_ranks(
     [

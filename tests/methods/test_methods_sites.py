@@ -46,6 +46,7 @@ def merged(cluster, method, timing, gradients, step):
     return sim.values()[0]
 
 
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize(("name", "timing"), WEIGHED)
 def test_the_merged_model_moves_by_the_mean_step_of_all_ranks(name, timing):
     """With constant gradients it is the model of equal nodes that all take the mean step."""
@@ -71,6 +72,7 @@ def test_the_merged_model_moves_by_the_mean_step_of_all_ranks(name, timing):
     np.testing.assert_allclose(found, expected, atol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("stripes", [1, 3])
 @pytest.mark.parametrize("name", ["schedule", "slowmo over sgp", "ceca", "pull adam", "diloco"])
 def test_the_engine_has_the_bits_of_the_vectorised_simulation(name, stripes, monkeypatch):
@@ -125,6 +127,7 @@ def test_every_rank_of_a_site_sends_throughout_backward_and_to_few_peers():
     assert len(pairs) == 2 * (3 + 5 - 1)
 
 
+@pytest.mark.extended
 def test_gossip_is_the_dense_matrix_whose_stationary_distribution_is_the_shares():
     sizes = np.array([2, 6, 3])
     sim = VectorSimulation(sites_of(sizes.tolist()), Crossover(), LAYOUT, seed=SEED)
@@ -154,6 +157,7 @@ def test_unequal_nodes_of_a_flat_network_count_equally_in_a_round():
     assert (sim.nodes() == 4.0).all()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("sizes", [(1, 15), (1, 8, 8, 8)], ids=str)
 @pytest.mark.parametrize("name", ["ceca", "pull adam", "sgp uneven", "gasloc"])
 def test_sites_that_differ_much_in_size_still_come_to_agree(name, sizes):

@@ -94,6 +94,7 @@ def in_turns(cases: list[tuple[str, str]], values: list[str]) -> list[tuple[str,
 LOADS = ["load", "load on the root, broadcast", "average, load", "load, average"]
 
 
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize(
     ("name", "timing", "how"),
     sorted({*in_turns(CASES, LOADS), *((*case, how) for case in FEW for how in LOADS)}),
@@ -117,6 +118,7 @@ def test_nothing_of_the_old_weights_moves_those_that_were_loaded(
     np.testing.assert_allclose(weights, [loaded] * NODES, atol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "timing"), ANCHORED)
 def test_a_broadcast_after_the_first_step_leaves_nothing_of_the_first_weights(
     name: str, timing: str
@@ -129,6 +131,7 @@ def test_a_broadcast_after_the_first_step_leaves_nothing_of_the_first_weights(
     np.testing.assert_allclose(both.train(4), weights[[0] * NODES], atol=1e-9)
 
 
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize(
     ("name", "timing", "how"),
     sorted(
@@ -148,6 +151,7 @@ def test_pruned_weights_stay_zero(name: str, timing: str, how: str) -> None:
     assert after[:, mask].all()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "timing"), ANCHORED)
 def test_one_pruned_weight_stays_zero_and_the_others_keep_their_momentum(
     name: str, timing: str
@@ -161,6 +165,7 @@ def test_one_pruned_weight_stays_zero_and_the_others_keep_their_momentum(
 
 
 # Unequal masses make nodes with the same data differ.
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize(("name", "timing"), [case for case in CASES if "over sgp" not in case[0]])
 def test_a_broadcast_that_changes_no_weight_changes_no_run(name: str, timing: str) -> None:
     sent, plain = Both(name, timing, alike=True), Both(name, timing, alike=True)
@@ -185,6 +190,7 @@ def test_a_broadcast_keeps_what_an_average_keeps(name: str, timing: str) -> None
         np.testing.assert_allclose(after[key], before[key], atol=1e-12)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "timing"), [*FEW, ("slowmo over sgp", "atc")])
 @pytest.mark.parametrize("loop", ["clips", "decays", "swaps", "validates the mean"])
 def test_what_a_loop_does_in_every_step_is_no_edit(
@@ -217,6 +223,7 @@ def test_edits_that_restart_the_method_again_and_again_are_named_once(
     assert ["starts again" in record.message for record in caplog.records] == [True] * warnings
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "timing"), [*FEW, ("pull over noloco", "awc")])
 def test_an_edit_on_one_node_and_after_a_resume_is_noticed(
     name: str, timing: str, caplog: Any

@@ -73,6 +73,8 @@ def wires_of(name: str, timing: str) -> list[tuple[int, str | None]]:
     return in_turn(wires, CASES.index((name, timing)))
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "timing", "n", "wire_dtype"),
@@ -106,6 +108,8 @@ def test_a_run_resumes_bit_by_bit_during_an_exchange(
     assert state_of(whole) == state_of(other)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["gossip", "crossover", "ceca", "sgp uneven"])
 def test_a_state_may_be_saved_at_any_time_of_an_exchange(name: str) -> None:
@@ -133,6 +137,7 @@ def test_a_state_may_be_saved_at_any_time_of_an_exchange(name: str) -> None:
         assert state_of(whole) == state_of(other), polls
 
 
+@pytest.mark.extended(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize("wire_dtype", [None, "bfloat16", "int8"])
 @pytest.mark.parametrize("name", ["crossover", "averaged_momentum"])
 def test_an_exchange_in_flight_is_read_whatever_the_size_of_messages(

@@ -12,6 +12,8 @@ from gossip_hvd.methods import METHODS
 from gossip_hvd.transport.simulated import HARMFUL, HARMLESS, Faults
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(METHODS))
 def test_faults_are_repaired_or_named(name: str) -> None:
@@ -20,6 +22,7 @@ def test_faults_are_repaired_or_named(name: str) -> None:
     assert endings(lambda seed: soak.run(name, seed), wanted, 16) >= wanted
 
 
+@pytest.mark.extended(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize("name", ["crossover", "allreduce", "rounded_allreduce"])
 def test_faults_during_backward_are_repaired_or_named(name: str) -> None:
     seeds = [seed for seed in range(200) if soak.case_of(name, seed).timing == "backward"]
@@ -42,6 +45,7 @@ def test_every_harmless_fault_happens_and_is_repaired(kind: str) -> None:
     assert found == soak.expected(case)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", HARMFUL)
 def test_a_lost_or_cut_message_is_named_or_was_not_needed(kind: str) -> None:
     case = soak.case_of("crossover", 1)

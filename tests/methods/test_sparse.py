@@ -65,6 +65,7 @@ def sent(run: Simulation) -> int:
     return run.engines[0].ctx.record.bytes_sent
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("timing", ["delayed", "blocking"])
 @pytest.mark.parametrize(("nodes", "version"), [(2, 2), (5, 2), (4, 3)])
 def test_it_follows_its_equations(nodes: int, version: int, timing: str) -> None:
@@ -105,6 +106,7 @@ def test_it_follows_its_equations(nodes: int, version: int, timing: str) -> None
     assert np.array_equal(shared(run), theta)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("timing", ["delayed", "blocking"])
 @pytest.mark.parametrize("nodes", [2, 5])
 def test_version_1_follows_the_equations_of_its_release(nodes: int, timing: str) -> None:
@@ -134,6 +136,7 @@ def test_version_1_follows_the_equations_of_its_release(nodes: int, timing: str)
     assert np.array_equal(shared(run), theta)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("nodes", "ratio"), [(2, 20), (2, 250), (3, 1000), (4, 20), (8, 250)])
 def test_it_sends_so_many_times_fewer_bytes_evenly(nodes: int, ratio: int) -> None:
     turns, _ = Sparse().budget(ratio, nodes)
@@ -147,6 +150,7 @@ def test_it_sends_so_many_times_fewer_bytes_evenly(nodes: int, ratio: int) -> No
     assert ratio * (each - notes) <= 2 * (nodes - 1) / nodes * 4 * size <= 1.05 * ratio * each
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("version", "copies"), [(1, 2), (2, 3)])
 def test_it_keeps_its_arrays_and_little_else(version: int, copies: int) -> None:
     size = 1 << 21
@@ -162,6 +166,7 @@ def test_it_keeps_its_arrays_and_little_else(version: int, copies: int) -> None:
     assert copies < shards - 1 < copies + 0.2
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float64"])
 @pytest.mark.parametrize("sizes", [(1, 2), (2, 3, 1)])
 def test_nodes_of_any_sizes_learn_one_model(sizes: Sequence[int], dtype: str) -> None:
@@ -174,6 +179,7 @@ def test_nodes_of_any_sizes_learn_one_model(sizes: Sequence[int], dtype: str) ->
         assert all(np.array_equal(run.values(rank), run.nodes()[node]) for rank in ranks)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("sizes", [(1, 1), (2, 1, 1)])
 def test_a_resume_is_exact(sizes: Sequence[int]) -> None:
     run, resumed = simulation(sizes), simulation(sizes, order=5)
@@ -210,6 +216,7 @@ def drift(run: Simulation, steps: range) -> None:
         run.train(lambda node, x, step=step: 1 + noise(step, node, x.size), sgd)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("exact", [False, True])
 @pytest.mark.parametrize("method", [None, Sparse()], ids=["with lead", "without"])
 def test_training_goes_on_from_the_replica_after_merges_and_a_resume(
@@ -289,6 +296,7 @@ def test_putting_the_replica_back_after_each_merge_adds_no_lead() -> None:
     assert runs[1].nodes().mean() == pytest.approx(runs[0].nodes().mean(), abs=0.2 / 64)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("rate", "momentum"), [(1, 0), (0.1, 0.9), (1, 0.9)])
 @pytest.mark.parametrize("nodes", [2, 5])
 def test_the_gain_backs_off_where_every_node_solves_the_problem_alone(
@@ -355,6 +363,7 @@ def test_a_run_keeps_version_2_when_it_resumes_under_version_3() -> None:
     assert np.array_equal(run.nodes(), resumed.nodes())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("change", ["start", "one node", "all nodes", "twice", "mask"])
 def test_nodes_that_begin_apart_get_one_model_again(change: str) -> None:
     run = simulation((1, 2, 1))
@@ -385,6 +394,7 @@ def test_a_broadcast_and_a_load_on_all_nodes_need_no_dense_round() -> None:
     assert sent(run) < SIZE
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("timing", ["delayed", "blocking"])
 @pytest.mark.parametrize("sites", [None, [[0, 2], [1]], [[0], [1, 3], [2]]])
 def test_the_vectorised_simulation_has_the_same_bits(sites: Any, timing: str) -> None:
@@ -518,6 +528,7 @@ def on_a_long_link(run: Simulation, fragment: int) -> Simulation:
     return run
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("fragment", [64, 700, 1 << 17])
 @pytest.mark.parametrize("timing", ["blocking", "delayed"])
 @pytest.mark.parametrize("sizes", [(1, 1), (2, 1), (1, 3, 2, 1)])
@@ -584,6 +595,7 @@ def test_sgd_on_the_largest_machine_steps_no_further_than_alone() -> None:
         assert 1 < method.message_factor_in(state) <= 1.15 * len(samples) / method.gain_in(state)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("sizes", [(1, 1), (2, 1, 1)])
 def test_unequal_samples_keep_one_model_and_an_exact_resume(sizes: Sequence[int]) -> None:
     samples = [8, 2, 3, 2][: sum(sizes)]

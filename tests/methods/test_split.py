@@ -115,6 +115,7 @@ def test_the_gradient_is_that_of_the_equation() -> None:
         np.testing.assert_allclose(found, expected.ravel(), atol=1e-4)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("n", "dtype"), [(2, "float64"), (3, "float16"), (4, "bfloat16"), (5, "float32")]
 )
@@ -140,6 +141,7 @@ def test_all_of_every_mean_arrives_once_and_most_of_it_one_step_late() -> None:
     np.testing.assert_allclose(found[3][-32:], means[3][-32:], atol=ROUNDING)  # a small tensor
 
 
+@pytest.mark.extended
 def test_directions_of_high_curvature_stay_stable() -> None:
     """γλ = 1 in three rows is too much for any delay, and no more than all-reduce bears."""
     curvature = np.full(SIZE, 0.02)
@@ -195,6 +197,7 @@ def test_a_loop_with_frequent_upsets_overlaps_until_the_first(period: int, overl
     assert found == overlapped
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["no step", "not finite", "other weights", "on one node"])
 def test_no_step_gets_the_late_part_of_a_gradient_that_was_dropped(how: str) -> None:
     sim, G = overlapping(), 1000 * gradients(4)
@@ -208,6 +211,7 @@ def test_no_step_gets_the_late_part_of_a_gradient_that_was_dropped(how: str) -> 
     assert sim.engines[0].in_flight
 
 
+@pytest.mark.extended
 def test_several_backward_passes_for_a_step_get_whole_means_and_a_warning(caplog: Any) -> None:
     sim = job(2)
     with caplog.at_level(logging.WARNING, "gossip_hvd"):
@@ -229,6 +233,7 @@ def test_a_matrix_that_is_trained_now_and_then_gets_its_whole_mean() -> None:
     np.testing.assert_allclose(pending, 0, atol=2 * ROUNDING)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("steps", [0, 1, 4])
 def test_neither_a_drain_nor_a_restart_changes_the_run(steps: int) -> None:
     whole, drained = job(), job(order=1)

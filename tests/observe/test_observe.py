@@ -257,6 +257,7 @@ def test_files_say_who_met_whom(
     assert sent.total() > 0
 
 
+@pytest.mark.extended(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize("method", ["crossover", "allreduce", "rounded_allreduce"])
 def test_rounds_during_backward_are_observed_whole(tmp_path: Path, method: str) -> None:
     """The same bytes as when blocking, also inside the nodes."""
@@ -366,6 +367,7 @@ def test_the_consensus_distance_is_estimated_from_a_sample(
     assert sum(d**2 for d in estimate.segments.values()) == pytest.approx(estimate.distance**2)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_the_command_writes_a_page_pictures_and_a_trace(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -385,6 +387,7 @@ def test_the_command_writes_a_page_pictures_and_a_trace(
     assert main(["report", str(tmp_path)]) == 2
 
 
+@pytest.mark.extended
 def test_runs_of_one_name_stay_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("gossip_hvd.commands.report.pictures", lambda *_: None)  # saves seconds
     folders = [tmp_path / "first/a", tmp_path / "second/a"]

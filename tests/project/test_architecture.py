@@ -3,7 +3,11 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from gossip_hvd.engine.flight_state import TRANSITIONS
+
+pytestmark = pytest.mark.prose
 
 ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")

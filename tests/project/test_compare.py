@@ -13,6 +13,7 @@ from benchmarks.race.launch import ContenderError
 from benchmarks.race.saving import ROOT
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_the_ranks_import_the_package_of_the_checkout(tmp_path):
     pytest.importorskip("torch")

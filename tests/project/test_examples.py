@@ -36,6 +36,7 @@ def run(ranks: int, example: str, *options: str) -> str:
     return done.text
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("example", "measure", "further", "ranks"),
     [
@@ -68,6 +69,7 @@ def test_an_example_trains_and_prints_its_results(
     assert output.count("nobody to gossip with") == (ranks == 1)
 
 
+@pytest.mark.release
 def test_the_digits_example_learns_under_awc_in_scope_world(tmp_path: Path) -> None:
     file = tmp_path / "results.json"
     options = ["--scope", "world", "--node-size", "1", "--epochs", "4", "--json", f"{file}"]

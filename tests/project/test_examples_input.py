@@ -64,6 +64,7 @@ def test_the_batches_of_pytorch(job):
                 np.testing.assert_allclose(crops, [test[i][0] for i in labels], atol=1e-6)
 
 
+@pytest.mark.extended
 @needs("keras", "3.5", "the ring shuffle")
 @on_ranks([Job(2, adapter="tensorflow")])
 def test_the_batches_of_keras(job):

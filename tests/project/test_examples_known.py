@@ -20,6 +20,7 @@ pytestmark = pytest.mark.slow
 EXAMPLES = ROOT / "examples"
 
 
+@pytest.mark.extended
 def test_the_demo_trains_both_ways_on_its_link(monkeypatch, tmp_path) -> None:
     monkeypatch.syspath_prepend(EXAMPLES)
     monkeypatch.setattr(sys, "argv", ["demo.py"])
@@ -44,6 +45,7 @@ def test_the_demo_trains_both_ways_on_its_link(monkeypatch, tmp_path) -> None:
     assert demo.PLOT.stat().st_size
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("network", "file"), [("transformers", "model.safetensors"), ("torchvision", "resnet50.pth")]
 )
@@ -83,6 +85,7 @@ def test_a_pretrained_gpt2_from_the_hub_learns(tmp_path: Path) -> None:
     assert float(after) < 0.9 * float(before) < 200, done.text
 
 
+@pytest.mark.release
 def test_the_lightning_example_learns() -> None:
     if importlib.util.find_spec("lightning") is None:
         pytest.skip("lightning is not installed")

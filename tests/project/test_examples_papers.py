@@ -33,6 +33,7 @@ def results_of(program, ranks, runs, folder, common):
     return done.out, [*map(float, re.findall(r"model, (?:top-1|test loss) ([\d.]+)", done.out))]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @needs("transformers", "4.46", "the network")
 def test_resnet_under_pytorch(tmp_path):
@@ -50,6 +51,7 @@ def test_resnet_under_pytorch(tmp_path):
     assert accuracies[-1] == accuracies[3]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @needs("keras", "3.5", "the ring shuffle")
 def test_resnet_under_keras(tmp_path):
@@ -62,6 +64,7 @@ def test_resnet_under_keras(tmp_path):
     assert accuracies[-1] == accuracies[0]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @needs("transformers", "4.46", "the model")
 def test_bert_resumes_halfway_to_the_same_loss(tmp_path):
@@ -108,6 +111,7 @@ for variable, tensor in zip(variables, tensors):
 """
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @needs("keras", "3.5", "the optimizer")
 def test_lars_under_keras_takes_the_steps_of_pytorchs():

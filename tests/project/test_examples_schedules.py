@@ -61,6 +61,7 @@ def test_the_presets_under_pytorch(job):
         np.testing.assert_allclose(found, published(args.paper, highest), 1e-6, err_msg=options)
 
 
+@pytest.mark.extended
 @pytest.mark.keras3
 @on_ranks([Job(2, adapter="tensorflow")])
 def test_the_presets_under_keras(job):

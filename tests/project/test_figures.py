@@ -3,6 +3,8 @@
 import argparse
 import subprocess
 
+import pytest
+
 from benchmarks.curve.report import ms, ratio
 from benchmarks.figures.parts import PARTS
 from benchmarks.figures.tables import TABLES
@@ -11,6 +13,7 @@ from benchmarks.race.saving import RESULTS, ROOT, load
 from tools.tables import outdated
 
 
+@pytest.mark.prose
 def test_the_pages_show_the_saved_figures():
     assert not list(outdated(TABLES)), "run: make results ARGS=--only"
     pages = (ROOT / "README.md").read_text() + (ROOT / "docs" / "results.md").read_text()

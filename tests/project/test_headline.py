@@ -28,6 +28,7 @@ from benchmarks.race.saving import ROOT, load
 from tools.tables import outdated
 
 
+@pytest.mark.prose
 def test_the_pages_show_the_saved_runs_of_clean_commits():
     assert not outdated(report.TABLES), "run: make results ARGS=--only"
     assert "<!-- table: headline -->" in (ROOT / "README.md").read_text()
@@ -129,6 +130,7 @@ def test_only_hosts_that_exchange_nothing_divide_the_passes_themselves():
     assert [ours.passes_of(host) for host in (0, 1)] == [4, 4]
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_the_program_trains_and_reports_its_times(tmp_path):
     transformers = pytest.importorskip("transformers", "5.27")

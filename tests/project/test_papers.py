@@ -16,6 +16,7 @@ def run_of(entrant, seed, seconds, accuracy):
     return {"entrant": entrant, "seed": seed, "seconds": seconds, "accuracy": accuracy}
 
 
+@pytest.mark.prose
 def test_the_pages_show_the_stored_runs():
     assert not outdated(report.TABLES), "run: make results ARGS=--only"
     assert "<!-- table: papers_sentence -->" in (ROOT / "README.md").read_text()

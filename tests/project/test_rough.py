@@ -14,6 +14,7 @@ from tools import tables
 ROWS = all_rows()
 
 
+@pytest.mark.prose
 def test_the_page_shows_the_saved_figures():
     assert (ROOT / "benchmarks" / "README.md").read_text().count("<!-- table: rough -->") == 1
     assert not tables.outdated(report.TABLES)

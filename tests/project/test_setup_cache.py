@@ -80,11 +80,13 @@ def second_environment(tmp_path: Path) -> OtherEnvironment:
     return made
 
 
+@pytest.mark.extended
 def test_equal_inputs_have_the_same_key(mpicxx: str) -> None:
     assert parts(mpi=mpicxx) == parts(mpi=mpicxx)
     assert "" not in parts(mpi=mpicxx).values(), "an input of the build is unknown"
 
 
+@pytest.mark.extended
 def test_every_choice_changes_the_key(mpicxx: str) -> None:
     keys = {
         wheel_cache.key_of(one)
@@ -107,6 +109,7 @@ def test_another_folder_changes_the_key(second_environment: OtherEnvironment, mp
 TORCH = "__version__ = '2.99.0+cpu'\ncuda = None\ngit_version = 'abc'\n"
 
 
+@pytest.mark.extended
 def test_another_pytorch_changes_the_key(second_environment: OtherEnvironment, mpicxx: str) -> None:
     before = parts(second_environment, mpicxx)
     second_environment.put("torch/__init__.py", "")
@@ -118,6 +121,7 @@ def test_another_pytorch_changes_the_key(second_environment: OtherEnvironment, m
     assert {name for name in third if third[name] != other[name]} == {"torch"}
 
 
+@pytest.mark.extended
 def test_another_tensorflow_changes_the_key(
     second_environment: OtherEnvironment, mpicxx: str
 ) -> None:
@@ -144,6 +148,7 @@ def test_another_python_changes_the_key(second_environment: OtherEnvironment, mp
     assert parts(second_environment, mpicxx)["python"] != before["python"]
 
 
+@pytest.mark.extended
 def test_another_mpi_changes_the_key(tmp_path: Path, mpicxx: str) -> None:
     """The path and the flags may be the same: other bytes in the library are enough."""
     library = tmp_path / "lib" / "libmpi.so"
@@ -162,6 +167,7 @@ def test_another_mpi_changes_the_key(tmp_path: Path, mpicxx: str) -> None:
     assert {name for name in one if one[name] != two[name]} == {"mpi"}
 
 
+@pytest.mark.extended
 def test_another_compiler_flags_and_cmake_files_change_the_key(
     tmp_path: Path, mpicxx: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

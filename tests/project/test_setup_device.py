@@ -86,6 +86,7 @@ def test_a_toolkit_is_made_of_links_into_the_wheels(tmp_path: Path) -> None:
     assert choose_device("auto", made) == device, "a second run must find the same device"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("cuda", "problem", "words"),
     [
@@ -152,6 +153,7 @@ set(Pytorch_LIBRARIES /lib/libtorch.so FOUND_LIB_cudart-NOTFOUND /lib/libtorch_c
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("gpu", [False, True])
 def test_cmake_builds_for_the_chosen_device(gpu: bool, tmp_path: Path) -> None:
     """Runs the real CMake with a project that searches for packages in the same way as Horovod."""

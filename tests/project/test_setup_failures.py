@@ -19,6 +19,7 @@ NOWHERE = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_no_network_is_one_sentence(tmp_path: Path) -> None:
     done = setup("--python", sys.executable, tmp_path=tmp_path, **NOWHERE)
@@ -27,6 +28,7 @@ def test_no_network_is_one_sentence(tmp_path: Path) -> None:
     assert "build-tools.log" in done.stderr
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_proxy_that_refuses_connections_is_named(tmp_path: Path) -> None:
     proxy = "http://127.0.0.1:9"

@@ -14,7 +14,7 @@ from environment import Environment
 from setup_env import Choices, install_horovod
 from test_setup_device import PreparedEnvironment, create_wheels, prepared_environment
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 PROBLEM = "pip wheel ended with 1 after 9 s. Its output is in a log; the last lines are:\n  nvcc!"
 

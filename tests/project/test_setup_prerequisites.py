@@ -107,6 +107,7 @@ def test_a_python_without_the_global_lock_is_refused(
         find_python("python3.13t", remembered="")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("given", ["", " c++ ", "env c++", "c++ -pipe"])
 def test_a_compiler_may_have_several_words(given: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CXX", given)

@@ -12,9 +12,7 @@ from slurm import running_cluster, wait_until
 
 from gossip_hvd.transport.sockets.secret import new_secret
 
-pytestmark = pytest.mark.skipif(
-    os.environ.get("GOSSIP_TESTS") != "slurm", reason="needs root and Slurm: make test-slurm"
-)
+pytestmark = [pytest.mark.slurm, pytest.mark.slow]
 
 EXAMPLES = ROOT / "examples"
 SCRIPTS = EXAMPLES / "clusters"

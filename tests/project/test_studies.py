@@ -87,6 +87,7 @@ def test_a_study_tunes_rates_before_its_seeds_and_can_be_continued(tmp_path: Pat
     assert {key.split()[-1] for key in results} == {*"01234", "100"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "study", [s for s in STUDIES.values() if isinstance(s, Grid) and s is not LATE]
 )

@@ -1,19 +1,16 @@
 """The testbed's sites: which hosts they have, and what crosses their uplinks.
 
-Real hosts are made only with ``GOSSIP_TESTS=links``; they need root.
+Real hosts are made only by ``make test-links``; they need root.
 """
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 
 import pytest
 
-from benchmarks.testbed import CABLES, Sites, Testbed, TestbedError, refusal, site_sizes
-
-REASON = refusal() if os.environ.get("GOSSIP_TESTS") == "links" else "set GOSSIP_TESTS=links"
+from benchmarks.testbed import CABLES, Sites, Testbed, TestbedError, site_sizes
 
 RECEIVE = """
 import socket
@@ -58,7 +55,8 @@ def transfer(bed: Testbed, sender: str, receiver: str) -> str:
     return done.stdout.decode().strip()
 
 
-@pytest.mark.skipif(REASON is not None, reason=str(REASON))
+@pytest.mark.links
+@pytest.mark.slow
 @pytest.mark.parametrize("round_trip", [None, 10])
 def test_only_bytes_between_sites_cross_an_uplink(round_trip: float | None) -> None:
     sites = Sites((2, 1, 1), "500mbit", round_trip, interleaved=True)

@@ -44,6 +44,7 @@ def test_ranks_differ_in_hashes_and_random_numbers() -> None:
     assert [len(numbers) for numbers in draws] == [3, 3, 3]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("end", ["pass", "sys.exit(7)", "1 / 0", "os.kill(os.getpid(), 15)"])
 def test_a_program_begins_and_ends_alike(end: str) -> None:
     seen = "__name__, sys.argv, sys.path[0], os.getcwd(), os.environ['WORD']"

@@ -47,6 +47,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return made
 
 
+@pytest.mark.extended
 def test_the_wheel_contains_the_package_and_nothing_else(wheel: Path) -> None:
     assert wheel.name == f"gossip_hvd-{__version__}-py3-none-any.whl"
     names = set(zipfile.ZipFile(wheel).namelist())
@@ -57,6 +58,7 @@ def test_the_wheel_contains_the_package_and_nothing_else(wheel: Path) -> None:
     assert f"{about}/licenses/LICENSE" in names
 
 
+@pytest.mark.extended
 def test_the_wheel_requires_the_promised_packages_and_not_horovod(wheel: Path) -> None:
     about = f"gossip_hvd-{__version__}.dist-info/METADATA"
     lines = zipfile.ZipFile(wheel).read(about).decode().splitlines()
@@ -68,6 +70,7 @@ def test_the_wheel_requires_the_promised_packages_and_not_horovod(wheel: Path) -
     assert "Requires-Python: <3.15,>=3.10" in lines
 
 
+@pytest.mark.extended
 def test_the_wheel_has_urls_and_no_relative_link(wheel: Path) -> None:
     text = zipfile.ZipFile(wheel).read(f"gossip_hvd-{__version__}.dist-info/METADATA").decode()
     assert f"Project-URL: Source, {ADDRESS}\n" in text
@@ -107,6 +110,7 @@ def test_no_address_is_made_up(build: dict[str, Any], monkeypatch: pytest.Monkey
         build["source_address"]()
 
 
+@pytest.mark.release
 def test_the_wheel_works_with_an_installed_horovod(wheel: Path, tmp_path: Path) -> None:
     """The wheel is installed into an environment that has all other packages from this one."""
     other = Environment(tmp_path / "other")

@@ -24,12 +24,14 @@ from released import HERE
 needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @needs_torch
 def test_loops_with_same_batch():
     run_cases(f"{HERE / 'loop_programs.py'}", hidden="transformers")
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @needs("transformers", "5.0", "the optimizer of the cases")
 def test_trainers_with_same_batch():
@@ -100,6 +102,7 @@ print("ends with", hvd.size(), flush=True)
 """
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.skipif(not (find_spec("torch") and find_spec("horovod")), reason="needs Horovod")
 def test_a_job_of_060_in_an_allocation_grows_by_a_machine_of_another(tmp_path):
@@ -142,6 +145,7 @@ for step in ddp.attach(model, optimizer, method="allreduce").steps(20):
 """
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @needs_torch
 def test_run_of_060_ends_with_the_programs_code_and_repeats_nothing(tmp_path):

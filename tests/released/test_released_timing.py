@@ -5,6 +5,7 @@ from __future__ import annotations
 from unittest import mock
 
 import numpy as np
+import pytest
 from ranks import Job, on_ranks
 
 from gossip_hvd.buffer.layout import MIN_BUCKET
@@ -44,6 +45,7 @@ def test_a_tiny_model_has_the_exact_result_which_060_approximated(me):
     require_near(train(0), exact, train(0, steps=0))  # 0.6.0 predicted every model.
 
 
+@pytest.mark.extended
 @on_ranks([Job(2, adapter="tensorflow")])
 def test_keras_with_global_clipping_stays_near_the_blocking_timing_of_060(me):
     from any_keras import keras

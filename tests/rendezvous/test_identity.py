@@ -95,6 +95,7 @@ with bare_job() as (world, _):
 WAITS = "waiting for another job to end"
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_two_jobs_at_one_address_take_turns(tmp_path) -> None:
     with Machines(tmp_path) as machines:
@@ -114,6 +115,7 @@ def test_two_jobs_at_one_address_take_turns(tmp_path) -> None:
     assert found == [["jobs 1 1"]] * 2 + [["jobs 2 2"]] * 2
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_running_job_admits_a_replacement_but_no_task_of_a_complete_job(tmp_path) -> None:
     pytest.importorskip("torch")

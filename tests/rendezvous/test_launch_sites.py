@@ -65,6 +65,7 @@ def test_each_site_is_one_mpi_job_that_gets_the_variables(
     assert sorted(capfd.readouterr().out.splitlines()) == expected
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_site_goes_on_without_a_host_and_takes_it_in_again(tmp_path: Path) -> None:
     pytest.importorskip("torch")

@@ -20,13 +20,7 @@ import pytest
 SERVER = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin:/usr/local/sbin")
 ROOT = Path(__file__).parents[2]
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(
-        SERVER is None or os.geteuid() != 0 or not Path("/run/sshd").is_dir(),
-        reason="needs root and the server of OpenSSH",
-    ),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.links]
 
 HOSTS = "127.0.0.2,127.0.0.2"
 
@@ -34,6 +28,8 @@ HOSTS = "127.0.0.2,127.0.0.2"
 @pytest.fixture(scope="module")
 def environ(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]]:
     """Start an ssh server; returns environment variables with which ``ssh`` connects to it."""
+    assert SERVER, "these tests need the server of OpenSSH: apt-get install openssh-server"
+    Path("/run/sshd").mkdir(exist_ok=True)
     folder, port = tmp_path_factory.mktemp("ssh"), random.randrange(30000, 32000)
     for name in ("host", "user"):
         key = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(folder / name)]

@@ -127,6 +127,7 @@ os.write(1, b"trains ")
 """
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_node_that_fails_before_it_meets_the_others_ends_the_job(
     capfd: pytest.CaptureFixture[str],
@@ -137,6 +138,7 @@ def test_a_node_that_fails_before_it_meets_the_others_ends_the_job(
     assert not out
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_nodes_that_run_and_cannot_connect_end_the_job_and_are_not_restarted(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -156,6 +158,7 @@ def test_nodes_that_run_and_cannot_connect_end_the_job_and_are_not_restarted(
     assert not out
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_nodes_meet_over_ipv6(capfd: pytest.CaptureFixture[str]) -> None:
     interfaces = Path("/proc/net/if_inet6")
@@ -187,6 +190,7 @@ def running(arguments: list[str], programs: int) -> Iterator[subprocess.Popen[st
 WITH_A_CHILD = "setsid sleep 1000 & echo ready; while :; do sleep 0.1; done"
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGKILL, -9)]
@@ -197,6 +201,7 @@ def test_an_ended_launch_leaves_nothing(number: int, code: int) -> None:
     assert job.returncode == code
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_second_interrupt_kills() -> None:
     with running([*TWO, "sh", "-c", f"trap 'echo no' INT; {WITH_A_CHILD}"], 2) as job:
@@ -207,6 +212,7 @@ def test_a_second_interrupt_kills() -> None:
     assert job.returncode == 137
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_killed_bench_leaves_nothing(programs: Path) -> None:
     (programs / "mpirun").write_text(f"#!/bin/sh\n{WITH_A_CHILD}")

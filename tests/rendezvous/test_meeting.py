@@ -177,6 +177,7 @@ os.write(1, f"connected {arrival.nodes}\\n".encode())
 """
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_machine_whose_tunnel_has_the_meeting_port_may_start_first(tmp_path) -> None:
     with Machines(tmp_path) as machines:
@@ -193,6 +194,7 @@ def test_a_machine_whose_tunnel_has_the_meeting_port_may_start_first(tmp_path) -
     assert f"all 2 machines have met: {met}" in second.text
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_two_ranks_share_a_port_on_all_ipv6_interfaces() -> None:
     pytest.importorskip("mpi4py")
@@ -216,6 +218,7 @@ print("ranks", meet_others(MPI, MPI.COMM_WORLD)[0].COMM_WORLD.Get_size(), flush=
 """
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_tasks_of_srun_meet_if_each_has_a_machine(tmp_path) -> None:
     pytest.importorskip("mpi4py")
@@ -232,6 +235,7 @@ def test_tasks_of_srun_meet_if_each_has_a_machine(tmp_path) -> None:
             task.wait_for("ranks 2")
 
 
+@pytest.mark.extended
 def test_a_pair_that_cannot_connect_ends_the_job_on_all_nodes(stack, pool, monkeypatch) -> None:
     monkeypatch.setattr(connectivity, "GRACE", -4.0)
     listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
@@ -269,6 +273,7 @@ def test_the_launchers_word_ends_only_ranks_that_were_never_met(stack, pool) -> 
     assert [one.ended(1) for one in ranks] == [{1}, {1}]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("variables", "says"),
     [

@@ -1,4 +1,4 @@
-"""Machines behind firewalls and NAT meet and train; only with ``GOSSIP_TESTS=links``, as root."""
+"""Machines behind firewalls and NAT meet and train; these tests need root, nft and tcpdump."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -16,15 +15,9 @@ import pytest
 from launch import PROGRAMS, ROOT
 from machines import Machines, torchrun
 
-from benchmarks.testbed import refusal
 from benchmarks.testbed.nat import PORT, Internet
 
-REASON = (
-    refusal() or (None if shutil.which("nft") and shutil.which("tcpdump") else "needs nft, tcpdump")
-    if os.environ.get("GOSSIP_TESTS") == "links"
-    else "these tests take minutes and create virtual hosts; set GOSSIP_TESTS=links to run them"
-)
-pytestmark = pytest.mark.skipif(REASON is not None, reason=str(REASON))
+pytestmark = [pytest.mark.links, pytest.mark.slow]
 
 JOB = PROGRAMS / "meeting_job.py"
 

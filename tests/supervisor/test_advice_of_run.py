@@ -13,7 +13,7 @@ from launch import HELPERS, LEAN, PROGRAMS, ROOT
 from machines import torchrun
 from run_commands import RunMachines
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 PATHS = {"PYTHONPATH": f"{ROOT}{os.pathsep}{HELPERS / 'lean'}"}
 

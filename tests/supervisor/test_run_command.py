@@ -144,6 +144,7 @@ def test_a_further_machine_without_a_terminal_is_told_how_to_give_the_secret(tmp
     assert not [*tmp_path.iterdir()]
 
 
+@pytest.mark.release
 @slow
 def test_the_first_machine_makes_a_secret_and_the_second_asks_for_it(tmp_path):
     with RunMachines(tmp_path) as machines:
@@ -178,6 +179,7 @@ def test_the_first_machine_makes_a_secret_and_the_second_asks_for_it(tmp_path):
     assert (tmp_path / "b" / saved.relative_to(tmp_path / "a")).read_text().strip() == made
 
 
+@pytest.mark.release
 @slow
 def test_no_program_starts_before_three_machines_fit(tmp_path):
     older, newer = (with_package(tmp_path, "axolotl", version) for version in ("0.1", "0.2"))
@@ -196,6 +198,7 @@ def test_no_program_starts_before_three_machines_fit(tmp_path):
         assert code_of(a) == code_of(b) == code_of(c) == 7
 
 
+@pytest.mark.release
 @slow
 def test_a_patch_release_of_torch_is_accepted_and_the_program_knows_what_to_ignore(tmp_path):
     older, newer = (with_package(tmp_path, "torch", one) for one in ("2.6.0+cpu", "2.6.1+cu126"))
@@ -221,6 +224,7 @@ os._exit(7)
 """
 
 
+@pytest.mark.release
 @slow
 @pytest.mark.parametrize("crashes", "ab")
 def test_a_rerun_passes_the_check_while_the_other_program_waits(crashes, tmp_path):
@@ -239,6 +243,7 @@ def test_a_rerun_passes_the_check_while_the_other_program_waits(crashes, tmp_pat
         assert "firewall" not in other.text
 
 
+@pytest.mark.release
 @slow
 def test_with_the_same_batch_an_unseeded_program_draws_equal_numbers(tmp_path):
     draws = "import random, numpy; print(random.random(), numpy.random.rand(), hash('a'))"
@@ -253,6 +258,7 @@ def test_with_the_same_batch_an_unseeded_program_draws_equal_numbers(tmp_path):
     assert all(seeded != unseeded for seeded, unseeded in zip(found[0], found[2], strict=True))
 
 
+@pytest.mark.release
 @slow
 def test_a_failing_program_is_restarted_and_its_last_exit_code_passes_through(tmp_path):
     counts = "import os; n = len(os.listdir('tmp')); os.mkdir(f'tmp/{n}'); os._exit(10 + n)"
@@ -263,6 +269,7 @@ def test_a_failing_program_is_restarted_and_its_last_exit_code_passes_through(tm
         assert sorted(os.listdir(tmp_path / "a" / "tmp")) == ["1", "2", "3"], "its folder is gone"
 
 
+@pytest.mark.extended
 @slow
 def test_other_pythons_keep_their_sitecustomize_and_a_program_that_never_trains_fails(tmp_path):
     (tmp_path / "sitecustomize.py").write_text("OURS = True\n")
@@ -287,6 +294,7 @@ time.sleep(600)
 """)
 
 
+@pytest.mark.release
 @slow
 @pytest.mark.parametrize("how", ["SIGTERM", "SIGINT", "SIGKILL", "stop"])
 def test_signals_reach_the_program_and_no_process_is_left(how, tmp_path):

@@ -11,6 +11,7 @@ from importlib.util import find_spec
 import pytest
 from launch import PROGRAMS
 from machines import torchrun
+from ports import free_port
 from run_commands import RunMachines
 
 pytestmark = pytest.mark.slow
@@ -20,6 +21,7 @@ LOOP = PROGRAMS / "run_loop.py"
 needs_torch = pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
 
 
+@pytest.mark.release
 @needs_torch
 def test_a_loop_that_does_not_attach_is_stopped_at_its_first_step_and_not_restarted(tmp_path):
     with RunMachines(tmp_path, MACHINES="1") as machines:
@@ -30,6 +32,19 @@ def test_a_loop_that_does_not_attach_is_stopped_at_its_first_step_and_not_restar
     assert "has stepped" not in a.text
 
 
+@needs_torch
+def test_three_machines_train_a_loop_to_its_end(tmp_path):
+    words = "--", sys.executable, LOOP, "attaches", "briefly"
+    with RunMachines(tmp_path, MACHINES="3") as machines:
+        first = machines.run("a", *words, LISTEN=machines.settings["MEET"])
+        first.wait_for("waiting for 2 more")
+        others = [machines.run(name, *words, LISTEN=f"127.0.0.1:{free_port()}") for name in "bc"]
+        for one in (first, *others):
+            assert one.ends().lines("has stepped") == ["has stepped"]
+            assert "3 machines" in one.text
+
+
+@pytest.mark.release
 @needs_torch
 def test_status_a_rerun_of_the_first_machine_and_stop(tmp_path):
     words = "--status-interval", "1", "--", sys.executable, LOOP, "attaches"
@@ -65,6 +80,7 @@ def test_status_a_rerun_of_the_first_machine_and_stop(tmp_path):
         assert "started again" not in b.text
 
 
+@pytest.mark.release
 @needs_torch
 def test_options_that_the_scripts_own_attach_overrules_are_named(tmp_path):
     words = "--recipe", "sparse", "--compression-ratio", "50", "--", sys.executable, LOOP

@@ -14,6 +14,7 @@ from gossip_hvd.torch.trainers.automatic.training import MARKER
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["trl", "lightning"])
 def test_two_hosts_divide_the_rows_survive_a_kill_and_reach_the_loss_of_ddp(
     name, tmp_path, monkeypatch

@@ -15,7 +15,11 @@ from launch import SLOWER
 from ports import free_port
 from run_commands import RunMachines
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch"),
+    pytest.mark.release,
+]
 
 LOOP = """
 import os, time

@@ -17,7 +17,7 @@ from launch import HELPERS, PROGRAMS, ROOT, SLOWER
 from machines import torchrun
 from run_commands import RunMachines
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 LEAN = warm.FOR_TRANSFORMERS | {"PYTHONPATH": f"{ROOT}{os.pathsep}{HELPERS / 'lean'}"}
 

@@ -41,6 +41,7 @@ while True:
 """
 
 
+@pytest.mark.extended
 def test_a_signal_to_every_process_arrives_once_and_ends_none(tmp_path):
     names = ["HUP", "TERM", "USR1", "XCPU"]
     with RunMachines(tmp_path, MACHINES="1") as machines:
@@ -60,6 +61,7 @@ def test_a_signal_to_every_process_arrives_once_and_ends_none(tmp_path):
         assert all(one.status() != psutil.STATUS_ZOMBIE for one in every)
 
 
+@pytest.mark.extended
 def test_a_signal_to_run_skips_a_launcher_that_it_would_kill(tmp_path):
     launcher = "sh", "-c", '"$@"; exit', "sh"
     with RunMachines(tmp_path, MACHINES="1") as machines:
@@ -87,6 +89,7 @@ for step in gossip.steps(100_000):
 """
 
 
+@pytest.mark.release
 @pytest.mark.skipif(not find_spec("torch"), reason="needs PyTorch")
 def test_a_program_that_prints_in_every_step_saves_when_its_terminal_closes(tmp_path):
     machines = RunMachines(tmp_path, MACHINES="1")

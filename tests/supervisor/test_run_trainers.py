@@ -37,6 +37,7 @@ def last_step(machine):
     return max(int(line.split()[1]) for line in machine.lines("step "))
 
 
+@pytest.mark.release
 @needs_package("transformers")
 def test_a_trainer_under_accelerate_launch(tmp_path):
     command = sys.executable, "-m", "accelerate.commands.launch", "--cpu", PROGRAM, "transformers"
@@ -52,6 +53,7 @@ def test_a_trainer_under_accelerate_launch(tmp_path):
     assert (tmp_path / "a" / "out" / MARKER).exists(), "so the same command resumes"
 
 
+@pytest.mark.extended
 @needs_package("lightning")
 def test_lightning_with_a_data_loader_worker(tmp_path):
     command = sys.executable, PROGRAM, "lightning"
@@ -68,6 +70,7 @@ def test_lightning_with_a_data_loader_worker(tmp_path):
     assert "gossip/speedup" in logs.read_text()
 
 
+@pytest.mark.release
 @needs("torch", "2.6", "FSDP2")
 @needs("transformers", "5.0", "Trainer with FSDP2")
 def test_a_trainer_shards_inside_each_machine_and_resumes():

@@ -6,7 +6,7 @@ import pytest
 from installed import needs
 from launch import run_cases
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 
 @needs("transformers", "4.48", "to plan no epoch for a finished stage, run")

@@ -97,6 +97,7 @@ def clear_caches() -> None:
     custom._called.cache_clear()
 
 
+@pytest.mark.extended
 @every_case
 def test_every_send_has_its_receive_and_sums_are_one(topology: Topology) -> None:
     for n in sizes(topology):
@@ -165,6 +166,7 @@ def test_a_round_does_not_depend_on_the_rounds_planned_before(topology: Topology
     assert in_order == backwards[::-1]
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @every_case
 def test_the_schedule_repeats_after_its_period(topology: Topology) -> None:
@@ -180,6 +182,7 @@ def test_the_schedule_repeats_after_its_period(topology: Topology) -> None:
                     assert now == topology.plan(me, n, 1, round + 5 * period, 2)
 
 
+@pytest.mark.extended
 @every_case
 def test_a_topology_is_exact_after_the_claimed_number_of_rounds(topology: Topology) -> None:
     for n in sizes(topology):

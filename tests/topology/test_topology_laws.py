@@ -120,6 +120,7 @@ def test_fair_draws_by_the_roulettes_law() -> None:
     assert chi_square(counts, roulette(4)) < 31.8
 
 
+@pytest.mark.extended
 def test_derangements_are_uniform_over_rounds_and_over_segments() -> None:
     without_fixed_point = (s for s in permutations(range(4)) if all(s[i] != i for i in range(4)))
     uniform = dict.fromkeys(without_fixed_point, Fraction(1, 9))

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import socket
-import sys
 import time
 from contextlib import closing
 
 import numpy as np
 import pytest
 from launch import SLOWER
-from machines import Machines
+from machines import Machines, warm_python
 from test_reconnecting import pair, stack, until  # noqa: F401
 
 from gossip_hvd.transport.sockets.emulation import EmulatedUplink
@@ -78,13 +77,14 @@ print("model", model.weight.sum().item())
 """
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("on_node_loss", ["continue", "abort"])
 def test_machines_that_meet_rehearse_their_link(tmp_path, on_node_loss) -> None:
     pytest.importorskip("torch")
     pytest.importorskip("cryptography")
     with Machines(tmp_path, EMULATE_LINK="2mbit,100ms", ON_NODE_LOSS=on_node_loss) as machines:
-        both = [machines.start(name, sys.executable, "-c", PROGRAM) for name in "ab"]
+        both = [machines.start(name, *warm_python(), "-c", PROGRAM) for name in "ab"]
         assert both[0].ends().lines("model") == both[1].ends().lines("model") != []
         for one in both:
             assert one.text.count("EMULATED link of 2 Mbit/s and 100 ms") == 1

@@ -376,6 +376,7 @@ class ModelledLink:
         return moved / rate / (self.now - begin), self.now - since - self.latency, size
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("latency", [1e-4, 0.1])
 def test_a_link_is_kept_busy_with_a_short_queue_also_when_its_rate_changes(latency: float) -> None:
     link, sizes = ModelledLink(latency), []
@@ -389,6 +390,7 @@ def test_a_link_is_kept_busy_with_a_short_queue_also_when_its_rate_changes(laten
     assert sizes[1] == 1 << 22
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rate", [25e6, 125e6])
 @pytest.mark.parametrize(
     ("before", "after"), [(1e-4, 0.02), (1e-4, 0.07), (1e-4, 0.2), (0.01, 0.1), (0.2, 0.01)]
@@ -446,6 +448,7 @@ def test_a_link_that_has_become_too_fast_for_whole_samples_loses_its_short_queue
     assert estimate.rate == pytest.approx(125e6)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("latency", [0.005, 0.01, 0.015, 0.02, 0.04])
 def test_a_short_queue_does_not_starve_a_link_whose_latency_rises_a_little(latency) -> None:
     link = ModelledLink(1e-4)
@@ -714,6 +717,7 @@ class TwoStages:
         raise AssertionError([exchange.outstanding() for exchange in self.exchanges])
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_every_byte_arrives_in_every_order_of_delivery(ranks: int) -> None:

@@ -69,6 +69,7 @@ def test_libraries_are_named(version, name, needs_option):
     assert bool(implementations.horovodrun_hint(name)) == needs_option
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_launch_binds_no_rank_and_stays_on_its_host_in_an_allocation(plain, ranks, tmp_path):
@@ -84,6 +85,7 @@ def test_launch_binds_no_rank_and_stays_on_its_host_in_an_allocation(plain, rank
     assert said.split() == [b"%d" % len(os.sched_getaffinity(0))] * ranks
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.skipif(CORES < 2, reason="needs two cores")
 @pytest.mark.parametrize(
@@ -113,6 +115,7 @@ sys.exit(143)
 """
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_after_sigterm_launch_leaves_ranks_the_time_to_save(plain, tmp_path):
     command = [*LAUNCH, "2", sys.executable, "-c", SAVES_SLOWLY, f"{tmp_path}"]

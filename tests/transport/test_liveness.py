@@ -63,6 +63,7 @@ def with_a_busy_peer(stack: ExitStack) -> tuple[Mesh, subprocess.Popen[bytes]]:
     return mesh, other
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_a_rank_that_holds_pythons_lock_is_lost_only_once_it_is_stopped(stack) -> None:
     (mesh, other), now = with_a_busy_peer(stack), [0.0]

@@ -84,6 +84,7 @@ def test_a_straggler_with_many_small_segments_is_waited_for_once():
     assert flows.unfinished == 5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fragment", [0, 8])
 @pytest.mark.parametrize("seed", range(20))
 def test_all_bytes_arrive_if_every_rank_has_another_order(seed, fragment):

@@ -1,11 +1,10 @@
 """Links that lose packets get BBR, or else more connections and a warning; others are left alone.
 
-The kernel's counters are imitated, except with ``GOSSIP_TESTS=links``, which needs root.
+The kernel's counters are imitated, except under ``make test-links``, which needs root.
 """
 
 from __future__ import annotations
 
-import os
 import socket
 import sys
 from collections import Counter
@@ -17,7 +16,7 @@ from launch import ROOT, SLOWER
 from test_reconnecting import listener, pair, stack, until  # noqa: F401
 
 from benchmarks import packet_loss as benchmark
-from benchmarks.testbed import Testbed, TestbedError, refusal
+from benchmarks.testbed import Testbed, TestbedError
 from benchmarks.testbed.__main__ import fraction
 from gossip_hvd.transport import packet_loss, tcp
 from gossip_hvd.transport.packet_loss import LossMonitor, MpiLossMonitor
@@ -27,9 +26,6 @@ from gossip_hvd.transport.sockets.streams import FRAME, SHORT_FRAME
 from gossip_hvd.transport.tcp import TcpInfo
 
 # ruff: noqa: F811 - the fixture is imported
-
-REASON = refusal() if os.environ.get("GOSSIP_TESTS") == "links" else "set GOSSIP_TESTS=links"
-on_real_links = pytest.mark.skipif(REASON is not None, reason=str(REASON))
 
 
 class Kernel:
@@ -178,7 +174,8 @@ def test_the_testbed_reads_a_loss_and_locks_only_a_named_algorithm() -> None:
         Testbed(2, congestion_locked=True)
 
 
-@on_real_links
+@pytest.mark.links
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("loss", "way", "algorithm", "connections"),
     [
@@ -207,7 +204,8 @@ with bare_job() as (world, _):
 """
 
 
-@on_real_links
+@pytest.mark.links
+@pytest.mark.slow
 @pytest.mark.parametrize("locked", [False, True])
 def test_mpi_on_a_real_link(locked) -> None:
     link = {"round_trip": 40, "loss": 0.04, "congestion": "cubic", "congestion_locked": locked}

@@ -60,12 +60,14 @@ def assert_same_bits(name: str, **options: Any) -> None:
             assert limited.values(rank, slot).tobytes() == free.values(rank, slot).tobytes(), slot
 
 
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "timing"), list(ONE_OF_EACH.values()))
 def test_every_method_keeps_its_bits_on_a_narrow_wire(name: str, timing: str) -> None:
     assert_same_bits(name, timing=timing, wire_dtype="int4")
 
 
+@pytest.mark.extended(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize("timing", ["atc", "awc"])
 @pytest.mark.parametrize("name", ["crossover", "sgp random push"])
 def test_whole_values_keep_their_bits(name: str, timing: str, delivered: Counter[str]) -> None:
@@ -73,6 +75,7 @@ def test_whole_values_keep_their_bits(name: str, timing: str, delivered: Counter
     assert delivered["parcels"]
 
 
+@pytest.mark.extended(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize("wire", [None, "int4"])
 @pytest.mark.parametrize("name", ["crossover", "gossip ring"])
 def test_stale_rounds_end_and_keep_the_mean(

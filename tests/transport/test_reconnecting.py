@@ -73,6 +73,7 @@ def after(seconds: float) -> Callable[[], bool]:
     return lambda: time.monotonic() > end
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize(("seed", "how"), [(0, RESET), (1, EOF)])
 def test_no_message_is_lost_or_doubled_while_connections_break(stack, seed, how) -> None:
@@ -160,6 +161,7 @@ def members_of(ranks: list[Mesh], clock: Callable[[], float]) -> list[Membership
     return [Membership(one.wire(HEARTBEATS), TWO, clock, Pace(isolation=1e9)) for one in ranks]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("how", [RESET, EOF])
 def test_two_living_nodes_never_both_continue_alone(stack, how, monkeypatch) -> None:
     monkeypatch.setattr(connect, "REVERSE_DELAY", 1e6)  # Only the notifier goes round the relay.

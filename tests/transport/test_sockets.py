@@ -203,6 +203,7 @@ def results(seed: int) -> dict[int, list[Any]]:
     raise AssertionError(f"seed {seed}: {found}")
 
 
+@pytest.mark.extended
 def test_operations_have_equal_results_on_all_remaining_ranks() -> None:
     jobs_with_different_sums = 0
     for seed in range(12):

@@ -32,6 +32,7 @@ def short_timeouts(monkeypatch) -> None:
     monkeypatch.setattr(connect, "REVERSE_DELAY", 1e6)
 
 
+@pytest.mark.release
 @pytest.mark.usefixtures("short_timeouts")
 @pytest.mark.parametrize("swallowed", [[0], [1], range(9)], ids=["control", "bulk", "all"])
 @pytest.mark.parametrize("sender", [0, 1])

@@ -80,6 +80,7 @@ def test_silent_slow_and_garbled_callers_delay_nobody(served, stack) -> None:  #
     assert [request["what"] for request in heard] == ["right"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("hidden", [0, 1])
 def test_either_rank_may_be_unreachable_and_learns_of_the_others_end(
     stack,  # noqa: F811

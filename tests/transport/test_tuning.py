@@ -150,6 +150,7 @@ with bare_job() as (world, _):
 """
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_all_connections_are_open_after_init_with_the_buffers_of_the_users_file(environ, tmp_path):
     (tmp_path / ".openmpi" / "mca-params.conf").write_text("btl_tcp_sndbuf = 50000\n")

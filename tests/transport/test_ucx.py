@@ -11,7 +11,7 @@ from ranks import Job, on_ranks
 
 from gossip_hvd.transport.backlog import tcp_sockets
 
-pytestmark = pytest.mark.skipif(os.environ.get("GOSSIP_TESTS") != "ucx", reason="make test-ucx")
+pytestmark = [pytest.mark.ucx, pytest.mark.slow]
 
 
 @on_ranks([Job(2)])

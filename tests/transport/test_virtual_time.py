@@ -40,6 +40,7 @@ JOBS = {
 """Each job, and the factor by which its step may exceed the bound."""
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("name", JOBS)
 def test_a_step_stays_within_its_factor_of_the_bound(name):
@@ -48,6 +49,7 @@ def test_a_step_stays_within_its_factor_of_the_bound(name):
         assert 0.97 < job.step_seconds(seed) / job.bound < factor, f"seed {seed}"
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "where", "what", "broken"),

@@ -86,6 +86,7 @@ def test_the_simulated_wire(check) -> None:
     run(check, [board.wire(0), board.wire(1)])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("secret", [None, "a secret of the test's own job"])
 def test_sockets(secret) -> None:
     listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(2)]

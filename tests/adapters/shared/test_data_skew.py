@@ -20,6 +20,7 @@ def first_warning(nodes, skew, seed, steps=3000):
     return None
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("nodes", [2, 4, 16])
 def test_noise_gives_no_warning(nodes):
     assert not any(first_warning(nodes, 0, seed) for seed in range(30))

@@ -18,6 +18,7 @@ ADAPTERS = [adapter for adapter, package in NEEDED.items() if find_spec(package)
 
 
 @pytest.mark.parametrize("adapter", ADAPTERS)
+@pytest.mark.prose
 def test_nothing_is_missing(adapter: str) -> None:
     os.environ.setdefault("KERAS_BACKEND", "tensorflow")
     missing = [f"{one.name}: {', '.join(one.missing)}" for one in documented(adapter)]
@@ -25,6 +26,7 @@ def test_nothing_is_missing(adapter: str) -> None:
     assert not missing, f"{len(missing)} docstrings are incomplete:\n" + "\n".join(missing)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("adapter", ADAPTERS)
 def test_every_example_runs(adapter: str) -> None:
     program = Path(__file__).parents[2] / "helpers" / "documented.py"

@@ -91,6 +91,7 @@ def test_defaults_are_quiet(name: str) -> None:
         assert not list(of_horovod(EVERY[name], EngineOptions(), Arguments(), siblings=siblings))
 
 
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @every_method
 @pytest.mark.parametrize("word", OPTIONS)
 def test_an_option_changes_weights_or_bytes_or_is_named_once(name: str, word: str) -> None:
@@ -135,6 +136,7 @@ def test_staleness_lets_a_node_go_on_or_is_named_once(name: str) -> None:
     assert named("staleness", warnings(name, staleness=1, **AWC)) == (not acts)
 
 
+@pytest.mark.extended(except_rows="crossover|_pga|_aga|gossipgrad")
 @every_method
 def test_auto_has_something_to_choose_or_is_named_once(name: str) -> None:
     """It chooses after a round of gossip, and among the options that have an effect."""
@@ -178,6 +180,7 @@ def compressed(name: str, **options: Any) -> Simulation:
     return sim
 
 
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @every_method
 def test_fp16_halves_the_bytes_or_is_named_once(name: str) -> None:
     half, whole = trained(compressed(name)), trained(made(Simulation, name))

@@ -27,6 +27,18 @@ def assert_schedule(*machines):
 
 
 @pytest.mark.parametrize("kind", KINDS)
+def test_three_machines_divide_an_epoch_and_end_with_one_model(kind, tmp_path):
+    with Job(kind, tmp_path, MACHINES="3") as job:
+        machines = [job.run(name, {"steps": 8}) for name in "abc"]
+        assert_one_model(*machines)
+    assert all(steps_of(one) == list(range(8)) for one in machines)
+    assert sorted(row for one in machines for row in rows_of(one, range(8))) == ALL_ROWS
+    assert_schedule(*machines)
+
+
+@pytest.mark.extended
+@pytest.mark.release(except_rows="lightning")
+@pytest.mark.parametrize("kind", KINDS)
 def test_all_go_on_from_the_furthest_whichever_disk_is_new(kind, tmp_path):
     (tmp_path / "first").mkdir()
     with Job(kind, tmp_path / "first") as job:
@@ -50,6 +62,8 @@ def test_all_go_on_from_the_furthest_whichever_disk_is_new(kind, tmp_path):
         assert all(notice in one.text for one in (a, b))
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="loop|transformers")
 @pytest.mark.parametrize(("kind", "lost"), cases("a", "b"))
 def test_a_killed_machine_joins_when_its_command_is_run_again(kind, lost, tmp_path):
     endless = {"steps": 12_000, "pause": 0.05}
@@ -73,6 +87,7 @@ def test_a_killed_machine_joins_when_its_command_is_run_again(kind, lost, tmp_pa
     assert steps_of(survivor, "log")[-20:] == steps[-20:]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("kind", "stopping"), cases("b", "a"))
 def test_all_stop_at_one_step_when_one_machine_wants_to(kind, stopping, tmp_path):
     with Job(kind, tmp_path) as job:
@@ -83,6 +98,7 @@ def test_all_stop_at_one_step_when_one_machine_wants_to(kind, stopping, tmp_path
     assert not said(b, "log")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("kind", KINDS)
 def test_unequal_lengths_are_refused_by_name_before_the_first_step(kind, tmp_path):
     with Job(kind, tmp_path) as job:

@@ -1,22 +1,20 @@
 """On simulated hosts a job finds its sites, and one copy of the model crosses each uplink.
 
-They run only with ``GOSSIP_TESTS=links``, and need root.
+``make test-links`` runs these tests, which need root.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import sys
 from pathlib import Path
 
 import pytest
 from launch import SLOWER
 
-from benchmarks.testbed import Sites, Testbed, refusal
+from benchmarks.testbed import Sites, Testbed
 
-REASON = refusal() if os.environ.get("GOSSIP_TESTS") == "links" else "set GOSSIP_TESTS=links"
-pytestmark = [pytest.mark.skipif(REASON is not None, reason=str(REASON)), pytest.mark.slow]
+pytestmark = [pytest.mark.links, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[3]
 NAME, NETWORK = "gu", 61

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from any_keras import apply, keras
 from keras_models import BOTH, backend, compiled, data, on, small
 from rank import Rank
@@ -19,6 +20,8 @@ def equal_everywhere(me, variables):
     return all(one == mine for one in me.gather(mine))
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.release(except_rows="2x1-node")
 @on_ranks(on(BOTH, [Job(2), Job(2, "node", 2), Job(2, "world")]))
 def test_ranks_with_different_rates_are_named_and_not_merged(me: Rank) -> None:
     optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(0.1), method="allreduce")
@@ -60,6 +63,7 @@ def taped_steps(me, optimizer, change=lambda grads: grads, *, traced=False, **op
     return weights
 
 
+@pytest.mark.extended
 @on_ranks(TAPE)
 def test_a_tape_is_checked_too(me: Rank) -> None:
     import gossip_hvd.tensorflow as hvd_tf
@@ -94,6 +98,7 @@ def test_a_merge_leaves_rank_local_variables_alone(me: Rank) -> None:
     assert [float(v.numpy()[0]) for v in (shared, table, frozen)] == [0.0, me.rank - 0.5, 0.5]
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_rare_rows_are_named(me: Rank) -> None:
     cases = [(keras.optimizers.Adam, ("table", "8 of the 1000 rows", 'recipe="accurate"'))]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from any_keras import keras
 from rank import Rank
 from ranks import Job, on_ranks
@@ -12,6 +13,7 @@ import gossip_hvd.keras as hvd
 from gossip_hvd.engine.tuner import TRIAL
 
 
+@pytest.mark.extended
 @on_ranks([Job(2, adapter="tensorflow")])
 def test_fit_changes_timing_and_wire_on_a_slow_link(me: Rank) -> None:
     keras.utils.set_random_seed(0)

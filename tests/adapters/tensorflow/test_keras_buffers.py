@@ -6,6 +6,7 @@ import shutil
 import tempfile
 
 import numpy as np
+import pytest
 from any_keras import keras
 from keras_models import BOTH, FEATURES, LAYERS, compiled, data, on
 from rank import Rank
@@ -56,6 +57,7 @@ def test_each_kind_of_non_trainable_weight_is_merged_by_its_rule(me: Rank) -> No
     np.testing.assert_array_equal(asked.codes.numpy(), CODES + 0.5)
 
 
+@pytest.mark.extended
 @on_ranks(on(BOTH[:1], [Job(2)]), bare=True)
 def test_the_callback_and_a_restore_on_other_nodes_keep_a_codebook(me: Rank) -> None:
     folder = me.gather(tempfile.mkdtemp() if me.rank == 0 else None)[0]

@@ -72,6 +72,8 @@ def shared(me: Rank, name: str) -> Path:
     return folder
 
 
+@pytest.mark.extended(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-node")
 @on_ranks(PAIRS)
 def test_broadcast_gives_every_rank_the_roots_weights_before_the_first_step(me: Rank) -> None:
     model = compiled(hvd.DistributedOptimizer(keras.optimizers.SGD(0.0)))
@@ -84,6 +86,8 @@ def test_broadcast_gives_every_rank_the_roots_weights_before_the_first_step(me: 
         np.testing.assert_allclose(mine, wanted, rtol=1e-6)
 
 
+@pytest.mark.extended(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-node")
 @on_ranks(PAIRS)
 def test_broadcast_does_not_change_local_variables(me: Rank) -> None:
     model = network()
@@ -101,6 +105,7 @@ def test_broadcast_does_not_change_local_variables(me: Rank) -> None:
     )
 
 
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(THREE)
 def test_metrics_are_means_over_ranks_with_the_same_bits_on_all_ranks(me: Rank) -> None:
     alone, together = Record(), Record()
@@ -116,6 +121,7 @@ def test_metrics_are_means_over_ranks_with_the_same_bits_on_all_ranks(me: Rank) 
     assert len({logs["loss"] for logs in me.gather(alone.logs[-1])}) == me.size
 
 
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(THREE)
 def test_ranks_stop_and_slow_down_together(me: Rank) -> None:
     """With its own metric, each rank would decide in a different epoch."""
@@ -141,6 +147,8 @@ def test_ranks_stop_and_slow_down_together(me: Rank) -> None:
     assert_nodes_agree(me, model)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="2x1-world-keras-torch")
 @on_ranks(traced_on(TWO, [TWO]))
 def test_early_stopping_after_the_merge_ends_with_one_model(me: Rank) -> None:
     stop_early_after_the_merge(me, method="local_sgd")
@@ -168,6 +176,8 @@ def stop_early_after_the_merge(me: Rank, **options) -> None:
     assert np.abs(values(model) - best).max() < np.abs(values(model) - last).max()
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="2x1-world-keras-torch|3x2-node-keras-torch")
 @on_ranks(traced_on(TWO, FEW_RANKS))
 def test_warm_up_ends_at_the_full_rate(me: Rank) -> None:
     record = Record()
@@ -183,6 +193,8 @@ def test_warm_up_ends_at_the_full_rate(me: Rank) -> None:
     assert_nodes_agree(me, model)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="2x1-world-keras-torch|3x2-node-keras-torch")
 @on_ranks(traced_on(TWO, FEW_RANKS))
 def test_a_schedule_by_epochs(me: Rank) -> None:
     record = Record()
@@ -199,6 +211,7 @@ def test_a_schedule_by_epochs(me: Rank) -> None:
         hvd.callbacks.LearningRateScheduleCallback(None, 0.5)
 
 
+@pytest.mark.release(except_rows="2x2-node-keras-torch")
 @on_ranks(on(BOTH, [Job(2, "node", 2)]))
 def test_momentum_is_corrected_when_the_rate_changes(me: Rank) -> None:
     """The expected result is computed here: v ← μ (γ'/γ) v − γ' g."""
@@ -222,6 +235,8 @@ def test_momentum_is_corrected_when_the_rate_changes(me: Rank) -> None:
     np.testing.assert_allclose(without - with_it, 0.9 * 0.5 * velocity, atol=1e-6)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(THREE)
 def test_validation_uses_the_merged_model_and_then_restores_the_replicas(me: Rank) -> None:
     seen = []
@@ -257,6 +272,8 @@ def test_validation_uses_the_merged_model_and_then_restores_the_replicas(me: Ran
     assert not differ(me.gather(values(model)))
 
 
+@pytest.mark.extended(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-node")
 @on_ranks(THREE)
 def test_batch_normalisation_is_merged_too_and_every_node_counts_once(me: Rank) -> None:
     keras.utils.set_random_seed(1)
@@ -279,6 +296,7 @@ def test_batch_normalisation_is_merged_too_and_every_node_counts_once(me: Rank) 
     np.testing.assert_allclose(model.layers[0].moving_mean.numpy(), wanted, rtol=1e-5)
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_the_best_model_is_saved_by_rank_0_alone(me: Rank) -> None:
     folder = shared(me, "best")
@@ -299,11 +317,15 @@ def test_the_best_model_is_saved_by_rank_0_alone(me: Rank) -> None:
         model.fit(x, y, verbose=0, callbacks=[hvd.callbacks.BestModelCheckpoint()])
 
 
+@pytest.mark.extended(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2")
 @on_ranks(traced_on(UNEVEN, FEW_RANKS))
 def test_resuming_from_a_checkpoint_is_exact(me: Rank) -> None:
     check_resuming(me, timing="awc", seed=3)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x1-node-keras-torch")
 @on_ranks(traced_on(TWO, [Job(3)]))
 def test_resuming_is_exact_for_methods_with_their_own_arrays(me: Rank) -> None:
     check_resuming(me, method="slowmo")
@@ -336,6 +358,7 @@ def check_resuming(me: Rank, **options) -> None:
     assert len(list((folder / "parts").iterdir())) == 4
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_a_checkpoint_of_another_model_is_refused(me: Rank) -> None:
     folder = shared(me, "other")
@@ -344,6 +367,7 @@ def test_a_checkpoint_of_another_model_is_refused(me: Rank) -> None:
         trained(me, sgd(), small(), callbacks=[hvd.callbacks.GossipCheckpoint(folder)])
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]), bare=True)
 def test_a_job_with_other_nodes_continues_from_the_mean(me: Rank) -> None:
     folder = shared(me, "nodes")
@@ -363,6 +387,7 @@ def test_a_job_with_other_nodes_continues_from_the_mean(me: Rank) -> None:
     assert again._initial_epoch == 1
 
 
+@pytest.mark.release(except_rows="2x1-node-keras-torch")
 @pytest.mark.slow
 @on_ranks(on(BOTH, [Job(2)]), bare=True)
 def test_a_signal_saves_and_the_interrupted_epoch_is_repeated(me: Rank) -> None:
@@ -400,6 +425,8 @@ def test_a_signal_saves_and_the_interrupted_epoch_is_repeated(me: Rank) -> None:
     assert signal.getsignal(signal.SIGTERM) == before
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(traced_on(TWO, [UNEVEN]))
 def test_validation_of_the_merged_model_does_not_change_training(me: Rank) -> None:
     class Look(keras.callbacks.Callback):
@@ -422,6 +449,7 @@ def test_validation_of_the_merged_model_does_not_change_training(me: Rank) -> No
         np.testing.assert_array_equal(run(merging, method=method), plain)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @on_ranks(on(("tensorflow",), [Job(2)]))
 def test_tensorboard_after_the_callback_writes_the_metrics_of_gossip(me: Rank) -> None:

@@ -101,6 +101,7 @@ class UsesStrings(keras.Sequential):
         return {"value": value}
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @on_ranks(PAIR)
 def test_what_trains_without_xla_trains_alike_with_it_and_a_warning(me: Rank) -> None:
@@ -126,6 +127,7 @@ def test_what_trains_without_xla_trains_alike_with_it_and_a_warning(me: Rank) ->
         assert told == [True] * (me.rank == 0), (kind, said)
 
 
+@pytest.mark.extended
 @on_ranks(PAIR)
 def test_an_update_that_calls_python_stays_uncompiled(me: Rank) -> None:
     class Schedule(keras.optimizers.schedules.LearningRateSchedule):
@@ -162,6 +164,7 @@ def is_compiled(me: Rank, model) -> bool:
     return bool(model.train_on_batch(*data(me.rank), return_dict=True)["compiled"])
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.keras3
 @on_ranks(PAIR)
@@ -181,6 +184,7 @@ def test_xla_is_given_up_only_for_an_overlap(me: Rank) -> None:
     assert not is_compiled(me, model)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.keras3
 @on_ranks(PAIR)
@@ -207,6 +211,7 @@ def test_keras_distribution_changes_nothing_or_is_refused(me: Rank) -> None:
         model.fit(*data(me.rank), verbose=0)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @on_ranks(PAIR)
 def test_a_stateful_operation_that_holds_the_buckets_up_is_named(me: Rank) -> None:
@@ -221,6 +226,7 @@ def test_a_stateful_operation_that_holds_the_buckets_up_is_named(me: Rank) -> No
         assert told == [True] * (expected and me.rank == 0)
 
 
+@pytest.mark.extended
 @pytest.mark.keras3
 @on_ranks(PAIR)
 def test_the_first_step_is_traced_once_and_adds_few_operations_for_a_variable(me: Rank) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from unittest import mock
 
 import numpy as np
+import pytest
 from any_keras import keras
 from keras_models import BOTH, on
 from rank import Rank
@@ -47,6 +48,7 @@ def taped(me, *, traced, broadcasts, steps=3, rate=0.01, shape=(5, 4), **options
     return first, me.gather(gradient.tolist())[0]
 
 
+@pytest.mark.release
 @on_ranks([Job(2, adapter="tensorflow"), Job(3, "node", 2, "tensorflow")])
 def test_a_broadcast_after_a_tapes_first_step_starts_from_the_roots_weights(me: Rank) -> None:
     for traced, options in (
@@ -70,6 +72,7 @@ def test_a_step_as_large_as_the_weights_is_not_taken_for_a_load(me: Rank) -> Non
         taped(me, **large)
 
 
+@pytest.mark.extended
 @on_ranks([Job(2, adapter="tensorflow")])
 def test_a_tape_without_a_broadcast_is_named(me: Rank) -> None:
     for traced in (False, True):
@@ -79,6 +82,7 @@ def test_a_tape_without_a_broadcast_is_named(me: Rank) -> None:
             taped(me, traced=traced, broadcasts=False, method="allreduce")
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_a_model_that_its_first_batch_builds_starts_from_the_roots_weights(me: Rank) -> None:
     class Lazy(keras.Model):
@@ -106,6 +110,7 @@ def test_a_model_that_its_first_batch_builds_starts_from_the_roots_weights(me: R
         fitted()
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_the_checks_of_a_float32_model_need_no_float64_on_its_device(me: Rank) -> None:
     """Keras on PyTorch chooses an Apple GPU by itself, and that has no float64."""

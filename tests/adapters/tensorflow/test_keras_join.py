@@ -40,6 +40,8 @@ def dense():
     return LAYERS.Dense(1, kernel_initializer="zeros")
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(on(BOTH, [Job(3, "node", 2)]))
 def test_every_batch_counts_once(me: Rank) -> None:
     with lines() as said:
@@ -51,6 +53,7 @@ def test_every_batch_counts_once(me: Rank) -> None:
         joined(me, LAYERS.Embedding(3, 1, embeddings_initializer="zeros"), method="gossip_aga")
 
 
+@pytest.mark.extended
 @on_ranks(on(BOTH[:1], [Job(2, "world")]))
 def test_with_horovods_own_average(me: Rank) -> None:
     joined(me, dense(), method="allreduce")
@@ -67,6 +70,7 @@ def test_join_in_a_graph_waits_in_every_run(me: Rank) -> None:
         assert join() == last
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_steps_of_a_tape_are_refused_at_once() -> None:
     program = """
@@ -88,6 +92,7 @@ for steps in (2, 1 + hvd.rank()):
     assert "Wrap the optimizer in hvd.DistributedOptimizer" in outcome.err, outcome.text
 
 
+@pytest.mark.release
 @on_ranks([Job(2, adapter="tensorflow")])
 def test_announcing_the_steps_of_a_graph_changes_no_bit(me: Rank) -> None:
     """TensorFlow rewrites the update of batch norm only if nothing else reads its gradient."""

@@ -12,6 +12,7 @@ RETURNING = PROGRAMS / "keras_returning_job.py"
 LOSING_ONE = PROGRAMS / "tensorflow_losing_job.py"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("backend", "timing"), [("tensorflow", "awc"), ("torch", "atc")])
 def test_a_restarted_node_joins_with_the_state_of_the_others(backend: str, timing: str) -> None:
     """The program compares epochs, rounds, steps and weights of all ranks."""
@@ -19,6 +20,7 @@ def test_a_restarted_node_joins_with_the_state_of_the_others(backend: str, timin
     train_and_return([str(RETURNING), timing], limit=180.0, environ=environ)
 
 
+@pytest.mark.extended
 def test_graphs_continue_with_the_remaining_ranks() -> None:
     """The program compares numbers of ranks, sums and means that graphs compute."""
     outcome = train([str(LOSING_ONE)], limit=120.0)

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import sys
-
 import pytest
-from machines import Machines
+from machines import Machines, warm_python
 
 PROGRAM = """
 import numpy as np
@@ -24,10 +22,11 @@ print("ends:", hvd.nodes(), model.get_weights()[0][0, 0], flush=True)
 """
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_two_machines_learn_the_mean_of_their_targets(tmp_path):
     with Machines(tmp_path) as machines:
-        both = [machines.start(name, sys.executable, "-c", PROGRAM) for name in "ab"]
+        both = [machines.start(name, *warm_python("tensorflow"), "-c", PROGRAM) for name in "ab"]
         (line,), (other,) = (one.ends(limit=120).lines("ends: 2 ") for one in both)
     assert line == other
     assert float(line.split()[-1]) == pytest.approx(1.0, abs=0.4)

@@ -9,7 +9,7 @@ from launch import PROGRAMS
 from machines import Machines
 from one_job_machines import Job, assert_one_model, said, steps_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 ENDLESS = {"steps": 12_000, "pause": 0.05}
 

@@ -139,16 +139,20 @@ def own_step(me: Rank, model, optimizer, change=lambda gradients: gradients):
     return tf.function(on_tensorflow, autograph=False)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="tensorflow")
 @on_ranks(on(BOTH, [SIBLINGS]))
 def test_gossip_leaves_during_backward_with_the_result_of_blocking(me: Rank) -> None:
     check_against_blocking(me, momentum)
 
 
+@pytest.mark.release
 @on_ranks(on(BOTH, [SIBLINGS]))
 def test_allreduce_leaves_during_backward_with_the_result_of_blocking(me: Rank) -> None:
     check_against_blocking(me, momentum, method="allreduce")
 
 
+@pytest.mark.extended
 @on_ranks(on(BOTH, [PAIR]))
 def test_a_loss_scaler_overlaps_and_survives_an_overflow(me: Rank) -> None:
     def scaled():
@@ -177,6 +181,7 @@ def test_global_clipping_overlaps_and_resumes_exactly(me: Rank) -> None:
     np.testing.assert_array_equal(*ends)
 
 
+@pytest.mark.release
 @on_ranks(on(BOTH, [SIBLINGS]))
 def test_a_loop_that_clips_by_itself_is_right_and_told_once(me: Rank) -> None:
     def clip(gradients):
@@ -201,6 +206,7 @@ def test_a_loop_that_clips_by_itself_is_right_and_told_once(me: Rank) -> None:
     assert ["global_clipnorm" in line for line in told] == [True] * (me.rank == 0)
 
 
+@pytest.mark.release
 @on_ranks(on(BOTH, [SIBLINGS]))
 def test_fit_ends_with_its_data_and_a_rank_without_data_follows(me: Rank) -> None:
     model, steps = compiled(hvd.DistributedOptimizer(momentum()), deep()), SURPLUS + 5
@@ -235,6 +241,7 @@ def test_a_custom_loop_overlaps_and_goes_on_after_an_error_in_backward(me: Rank)
     hvd.average_variables(model.weights)
 
 
+@pytest.mark.release
 @on_ranks(on(BOTH[:1], [PAIR]))
 def test_a_tape_sends_during_backward_with_the_result_of_blocking(me: Rank) -> None:
     import tensorflow as tf

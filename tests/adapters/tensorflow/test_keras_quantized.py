@@ -13,6 +13,7 @@ import gossip_hvd.keras as hvd
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.extended
 @on_ranks([Job(2, adapter="tensorflow")])
 def test_loaded_and_pruned_weights_get_nothing_from_earlier_rounds(me: Rank) -> None:
     def train(steps, scale=1.0):

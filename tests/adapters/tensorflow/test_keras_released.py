@@ -14,10 +14,22 @@ from safetensors.numpy import load_file
 import gossip_hvd.keras as hvd
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @on_ranks([Job(2, adapter="tensorflow")])
-def test_checkpoints_of_every_release_keep_their_meaning(me: Rank) -> None:
-    for release in RELEASES:
+def test_checkpoints_of_the_last_release_keep_their_meaning(me: Rank) -> None:
+    check_next_epochs(me, RELEASES[-1:])
+
+
+@pytest.mark.release
+@pytest.mark.slow
+@on_ranks([Job(2, adapter="tensorflow")])
+def test_checkpoints_of_earlier_releases_keep_their_meaning(me: Rank) -> None:
+    check_next_epochs(me, RELEASES[:-1])
+
+
+def check_next_epochs(me: Rank, releases) -> None:
+    for release in releases:
         with stored_by(release) as folder:
             for case in (folder / "keras" / name for name in CASES):
                 error = np.abs(fit(case, "zeros") - np.load(case / f"next{me.rank}.npy")).max()

@@ -10,6 +10,7 @@ pytestmark = pytest.mark.slow
 PROGRAM = ROOT / "examples" / "migrate" / "keras_silence.py"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("module", "said"),
     [

@@ -6,6 +6,7 @@ import shutil
 import tempfile
 
 import numpy as np
+import pytest
 from any_keras import keras
 from keras_models import BOTH, assert_nodes_agree, on, small, trained, values
 from rank import Rank
@@ -17,6 +18,8 @@ SITES = on(BOTH, [Job(3, sites="1;0,2")])
 SLOPES = (1.0, -5.0, 3.0)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x1-node-keras-torch")
 @on_ranks(SITES)
 def test_every_rank_counts_equally_in_steps_and_merges(me: Rank) -> None:
     """Each step of Adam is −1 in the site of two ranks, and +1 in the other."""
@@ -54,6 +57,7 @@ def test_broadcasts_and_means_of_what_is_not_gossiped(me: Rank) -> None:
     assert hvd.broadcast_object([me.rank] * 2000, 1) == [1] * 2000
 
 
+@pytest.mark.extended
 @on_ranks(SITES[1:])
 def test_fit_resumes_from_a_disk_in_each_site(me: Rank) -> None:
     folder = me.gather(tempfile.mkdtemp() if me.rank == 0 else None)[0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from unittest.mock import patch
 
 import numpy as np
+import pytest
 from any_keras import keras
 from keras_models import BOTH, assert_nodes_agree, differ, on, trained
 from rank import Rank
@@ -17,6 +18,8 @@ from gossip_hvd.methods import Sparse
 from gossip_hvd.simulate import VectorSimulation
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x1-node-keras-torch")
 @on_ranks(on(BOTH, [Job(2), Job(3)]))
 def test_fit_learns_one_shared_model(me: Rank) -> None:
     keras.utils.set_random_seed(1)
@@ -33,6 +36,7 @@ def test_fit_learns_one_shared_model(me: Rank) -> None:
     assert optimizer.gossip.state_dict()["state"]["ratio"] == 20
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_fit_has_the_lead_of_the_simulation_also_with_merges(me: Rank) -> None:
     """The loss is linear in the weights, so the gradients are the inputs."""
@@ -53,6 +57,7 @@ def test_fit_has_the_lead_of_the_simulation_also_with_merges(me: Rank) -> None:
     np.testing.assert_allclose(layer.get_weights()[0][:, 0], expected.values()[me.rank], atol=1e-3)
 
 
+@pytest.mark.extended
 @on_ranks(on(BOTH[:1], [Job(2)]))
 def test_a_tape_in_a_graph_gets_one_model_from_different_starts(me: Rank) -> None:
     import tensorflow as tf

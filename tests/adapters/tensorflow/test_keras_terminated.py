@@ -20,6 +20,7 @@ def agree_on(reduction):
     session.current().terminator.hear(0, {"kind": "until", "step": reduction})
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @on_ranks([Job(2, adapter="tensorflow"), Job(2, "node", 2, "tensorflow")], bare=True)
 def test_a_custom_loop_stops_when_its_iteration_is_complete(me: Rank) -> None:
@@ -63,6 +64,8 @@ def test_a_custom_loop_stops_when_its_iteration_is_complete(me: Rank) -> None:
         assert stops_with(*way) == [4, 2, 2, 4, 2], way
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="2x1-node-keras-torch")
 @pytest.mark.slow
 @on_ranks([Job(2, adapter="tensorflow"), Job(2, adapter="keras-torch")], bare=True)
 def test_fit_resumes_inside_an_epoch_to_the_bit(me: Rank) -> None:

@@ -127,6 +127,7 @@ def eager(optimizer):
     return compiled(optimizer, small(), run_eagerly=True)
 
 
+@pytest.mark.extended(except_rows="2x1-node")
 @pytest.mark.keras3
 @on_ranks([*ONE_NODE, *TWO_NODES])
 def test_wrapping_optimizers_get_averaged_gradients(me: Rank) -> None:
@@ -157,6 +158,7 @@ def test_accumulation_costs_one_round_or_says_so(me: Rank) -> None:
     assert sum("costs 3 averages and rounds" in line for line in said) == (me.rank == 0)
 
 
+@pytest.mark.extended(except_rows="2x2-node-keras-torch")
 @on_ranks(ONE_NODE)
 def test_copies_train_as_their_original(me: Rank) -> None:
     optimizer = sgd(op=hvd.Sum)
@@ -179,6 +181,7 @@ def test_copies_train_as_their_original(me: Rank) -> None:
             assert not differ(me.gather(values(made)))
 
 
+@pytest.mark.extended(except_rows="2x2-node-keras-torch")
 @on_ranks(ONE_NODE)
 def test_an_ordinary_optimizer_is_named_once(me: Rank) -> None:
     model = eager(optimizer := sgd())
@@ -224,6 +227,7 @@ def test_optimizers_that_overwrite_mixed_weights_are_refused(me: Rank) -> None:
         assert moved(me, optimizer, 3) == pytest.approx(0.6)
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(TWO_NODES)
 def test_copies_that_follow_the_weights_let_nodes_agree(me: Rank) -> None:
     plain = [Lookahead(0.1), SGD(use_ema=True, ema_momentum=0.5, ema_overwrite_frequency=3)]
@@ -237,6 +241,7 @@ def test_copies_that_follow_the_weights_let_nodes_agree(me: Rank) -> None:
         assert float(weight.numpy()) == pytest.approx(0.5, abs=0.05), one
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_schedule_free_copy_is_mixed_or_refused(me: Rank) -> None:
     optimizer = hvd.DistributedOptimizer(ScheduleFree(0.1), method="gossip")
@@ -255,6 +260,7 @@ def test_a_schedule_free_copy_is_mixed_or_refused(me: Rank) -> None:
         assert model.optimizer.gossip.trains_only(model.weights)
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_checkpoint_goes_on_with_or_without_mixed_copies(me: Rank) -> None:
     with tempfile.TemporaryDirectory() as own:
@@ -274,6 +280,7 @@ def test_a_checkpoint_goes_on_with_or_without_mixed_copies(me: Rank) -> None:
         me.settle()
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_state_without_mixed_copies_is_loaded_by_hand(me: Rank) -> None:
     old = eager(hvd.DistributedOptimizer(ScheduleFree(0.1), timing="awc"))
@@ -349,6 +356,7 @@ class WithAssets(LAYERS.Identity):
         Path(folder, "table").write_bytes(gzip.compress(b"equal", mtime=hvd.rank()))
 
 
+@pytest.mark.extended(except_rows="2x2-node-keras-torch")
 @on_ranks(ONE_NODE)
 def test_tables_that_differ_between_ranks_are_refused(me: Rank) -> None:
     def fit(layer) -> None:
@@ -391,6 +399,7 @@ def test_a_broadcast_of_variables_reaches_the_constants_of_a_layer(me: Rank) -> 
     assert float(layer(np.array([[7.0]]))[0, 0]) == pytest.approx(2)
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_broadcast_is_repeated_unless_training_goes_on(me: Rank) -> None:
     apart, warned = [], []
@@ -409,6 +418,7 @@ def test_a_broadcast_is_repeated_unless_training_goes_on(me: Rank) -> None:
     assert warned == [False, False, me.rank == 0, False, False]
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_new_broadcast_says_that_it_discards_replicas(me: Rank) -> None:
     def warns() -> bool:
@@ -426,6 +436,7 @@ def test_a_new_broadcast_says_that_it_discards_replicas(me: Rank) -> None:
     assert not warns()
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_train_function_of_the_user_is_kept(me: Rank) -> None:
     model, calls = eager(sgd()), []
@@ -449,6 +460,7 @@ def test_a_train_function_of_the_user_is_kept(me: Rank) -> None:
     assert model.train_function is own
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_model_of_an_ended_job_takes_part_only_if_it_trains_again(me: Rank) -> None:
     model = compiled(sgd(timing="awc"), small())
@@ -465,6 +477,7 @@ def test_a_model_of_an_ended_job_takes_part_only_if_it_trains_again(me: Rank) ->
     assert not differ(me.gather(values(model)))
 
 
+@pytest.mark.extended
 @on_ranks(TWO_NODES[:1])
 def test_commits_count_batches_across_executions_and_epochs(me: Rank) -> None:
     model, commits = compiled(sgd(), small(), steps_per_execution=4), []
@@ -484,6 +497,7 @@ def test_another_keras_json_is_named(me: Rank) -> None:
         keras.config.set_image_data_format("channels_last")
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @pytest.mark.keras3
 @on_ranks(TWO_NODES)
 def test_a_checkpoint_keeps_its_segments_and_the_inner_optimizer(me: Rank) -> None:

@@ -6,6 +6,7 @@ import pytest
 from launch import PROGRAMS, launch
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_each_mean_divides_by_the_machines_that_took_part():
     outcome = launch(PROGRAMS / "tolerant_keras.py", 1, launcher="python", cold=True, limit=300)

@@ -61,6 +61,8 @@ OPTIMIZERS = [
 ]
 
 
+@pytest.mark.extended(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-node")
 @on_ranks(EVERYWHERE)
 def test_ranks_of_a_node_hold_the_same_bits_after_fit(me: Rank) -> None:
     model = trained(me, hvd.DistributedOptimizer(keras.optimizers.Adam(0.05)), epochs=2)
@@ -76,6 +78,7 @@ def test_ranks_of_a_node_hold_the_same_bits_after_fit(me: Rank) -> None:
     assert len({v.tobytes() for v in me.gather(values(model))}) == 1
 
 
+@pytest.mark.extended(except_rows="2x2-node-keras-torch")
 @on_ranks(on(BOTH, [Job(2, "node", 2)]))
 def test_without_reduction_the_same_check_fails(me: Rank) -> None:
     """Horovod does this under Keras 3, without an error: each rank trains separately."""
@@ -132,16 +135,20 @@ def check_by_hand(me: Rank, method: str) -> None:
     np.testing.assert_allclose(values(model), expected[me.node], atol=2e-6)
 
 
+@pytest.mark.release(except_rows="4x2-node-keras-torch")
 @on_ranks(EQUAL)
 def test_crossover_of_two_nodes_equals_numpy(me: Rank) -> None:
     check_by_hand(me, "crossover")
 
 
+@pytest.mark.extended
 @on_ranks(traced_on(EQUAL_NODES[1], EQUAL_NODES))
 def test_gossip_of_two_nodes_equals_numpy(me: Rank) -> None:
     check_by_hand(me, "gossip")
 
 
+@pytest.mark.extended(except_rows="4x2-node-keras-torch")
+@pytest.mark.release(except_rows="4x2-node")
 @on_ranks(EQUAL)
 def test_allreduce_equals_numpy(me: Rank) -> None:
     check_by_hand(me, "allreduce")
@@ -161,22 +168,29 @@ def check_optimizers(me: Rank, names: list[str]) -> None:
         assert not differ(nodes), name
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_stock_optimizers_first_part(me: Rank) -> None:
     assert len(OPTIMIZERS) >= 11
     check_optimizers(me, OPTIMIZERS[::3])
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_stock_optimizers_second_part(me: Rank) -> None:
     check_optimizers(me, OPTIMIZERS[1::3])
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_stock_optimizers_third_part(me: Rank) -> None:
     check_optimizers(me, OPTIMIZERS[2::3])
 
 
+@pytest.mark.extended(except_rows="3x2-node-keras-torch")
 @pytest.mark.keras3
 @on_ranks(ONE_SCOPE)
 def test_an_optimizer_of_several(me: Rank) -> None:
@@ -187,6 +201,7 @@ def test_an_optimizer_of_several(me: Rank) -> None:
     assert model.optimizer.gossip.round == 4
 
 
+@pytest.mark.extended(except_rows="3x1-node-keras-torch")
 @on_ranks(on(BOTH, [Job(3)]))
 def test_three_nodes_mix_without_losing_their_mean(me: Rank) -> None:
     """The mean of all weights is the same as without an exchange, up to rounding."""
@@ -195,6 +210,7 @@ def test_three_nodes_mix_without_losing_their_mean(me: Rank) -> None:
     np.testing.assert_allclose(np.mean(me.gather(values(model)), axis=0), alone, atol=1e-7)
 
 
+@pytest.mark.release
 @on_ranks(TWO_BY_TWO)
 def test_settings_of_the_optimizer_have_an_effect(me: Rank) -> None:
     kinds = {
@@ -236,6 +252,8 @@ def by_the_whole_node(me: Rank, optimizer):
     return model
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="4x2-node-keras-torch")
 @on_ranks(traced_on(Job(2, "node", 2), EQUAL_NODES[:1]))
 def test_horovods_arguments_of_the_average_have_an_effect(me: Rank) -> None:
     def run(rate: float = 0.1, **arguments) -> np.ndarray:
@@ -253,6 +271,7 @@ def test_horovods_arguments_of_the_average_have_an_effect(me: Rank) -> None:
     assert renamed.name == "another"
 
 
+@pytest.mark.extended(except_rows="3x2-node")
 @on_ranks(on(BOTH, [Job(2), *UNEVEN[:2]]))
 def test_a_sum_counts_every_rank_once(me: Rank) -> None:
     for method in ("allreduce", "rounded_allreduce", "none"):
@@ -264,6 +283,8 @@ def test_a_sum_counts_every_rank_once(me: Rank) -> None:
         assert weight.numpy() == pytest.approx(hvd.node_size() if method == "none" else me.size)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_the_accurate_recipe_overlaps_and_stays_near_all_reduce(me: Rank) -> None:
     def run(**options) -> tuple[np.ndarray, np.ndarray, dict]:
@@ -283,6 +304,7 @@ def test_the_accurate_recipe_overlaps_and_stays_near_all_reduce(me: Rank) -> Non
         np.testing.assert_array_equal(theirs, found)
 
 
+@pytest.mark.extended(except_rows="3x2-node-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_gradients_are_averaged_before_they_are_clipped(me: Rank) -> None:
     clip = 0.05
@@ -296,6 +318,8 @@ def test_gradients_are_averaged_before_they_are_clipped(me: Rank) -> None:
     assert np.linalg.norm(values(model) - before) == pytest.approx(clip, rel=1e-4)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @pytest.mark.keras3
 @on_ranks(ONE_SCOPE)
 def test_accumulated_gradients_are_reduced_once(me: Rank) -> None:
@@ -318,6 +342,7 @@ def test_accumulated_gradients_are_reduced_once(me: Rank) -> None:
     np.testing.assert_allclose(values(added), values(model), atol=1e-6)
 
 
+@pytest.mark.extended(except_rows="3x2-node-keras-torch")
 @on_ranks(IN_A_NODE)
 def test_passes_are_added_inside_loss_scaling_too(me: Rank) -> None:
     """The scale of the loss is a power of two, so it causes no rounding."""
@@ -336,6 +361,8 @@ def test_passes_are_added_inside_loss_scaling_too(me: Rank) -> None:
         hvd.DistributedOptimizer(several, backward_passes_per_step=2)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_embeddings_with_and_without_dense_gradients(me: Rank) -> None:
     random = np.random.default_rng(me.rank)
@@ -353,6 +380,7 @@ def test_embeddings_with_and_without_dense_gradients(me: Rank) -> None:
     np.testing.assert_allclose(*results, atol=1e-6)
 
 
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(PAIRS)
 def test_layers_unfrozen_with_a_second_compile(me: Rank) -> None:
     model = network()
@@ -368,6 +396,8 @@ def test_layers_unfrozen_with_a_second_compile(me: Rank) -> None:
     assert_nodes_agree(me, model)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(PAIRS)
 def test_several_models_and_one_that_only_one_rank_has(me: Rank) -> None:
     if me.rank == 1:  # Keras numbers all layers and optimizers of a process, so names differ.
@@ -385,6 +415,8 @@ def test_several_models_and_one_that_only_one_rank_has(me: Rank) -> None:
     assert second.optimizer.gossip.round == 4
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_ways_to_train_give_the_same_weights(me: Rank) -> None:
     ways = [{"run_eagerly": True}]
@@ -404,6 +436,8 @@ def test_ways_to_train_give_the_same_weights(me: Rank) -> None:
     np.testing.assert_allclose(values(model), expected, atol=1e-6)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_functional_and_subclassed_models(me: Rank) -> None:
     class Own(keras.Model):
@@ -426,6 +460,8 @@ def test_functional_and_subclassed_models(me: Rank) -> None:
         assert all(every[rank] == every[ranks[0]] for ranks in me.nodes for rank in ranks)
 
 
+@pytest.mark.extended(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-node")
 @on_ranks(traced_on(FEW_RANKS[0], [Job(3), *FEW_RANKS]))
 def test_overlapped_rounds_on_a_narrow_wire(me: Rank) -> None:
     model = trained(me, sgd(timing="awc", wire_dtype="bfloat16", staleness=1), epochs=3)
@@ -463,6 +499,8 @@ def tf():
     return tensorflow
 
 
+@pytest.mark.extended(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-node")
 @on_ranks(on(BOTH, [Job(3), Job(3, "node", 2)]))
 def test_data_is_exchanged_while_the_graph_computes(me: Rank) -> None:
     wait = Waits()
@@ -475,6 +513,7 @@ def test_data_is_exchanged_while_the_graph_computes(me: Rank) -> None:
     assert wait.seen == [True] * 7
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @on_ranks(traced_on(Job(2), [Job(3)]))
 def test_every_method_runs(me: Rank) -> None:
@@ -496,6 +535,8 @@ def test_every_method_runs(me: Rank) -> None:
     assert {name for name, _ in refused} <= NOT_WITH_EVERY_OPTIMIZER, refused
 
 
+@pytest.mark.extended(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-node")
 @pytest.mark.keras3
 @on_ranks(PAIRS)
 def test_an_overflow_on_one_rank_stops_no_other_rank(me: Rank) -> None:
@@ -516,6 +557,8 @@ def test_an_overflow_on_one_rank_stops_no_other_rank(me: Rank) -> None:
     assert optimizer.gossip.round == 4
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @needs("tensorflow", "2.14", "bfloat16 without an abort in oneDNN")
 @on_ranks(ONE_SCOPE)
 def test_mixed_bfloat16_and_bfloat16_weights(me: Rank) -> None:
@@ -535,6 +578,8 @@ def test_the_error_for_mixed_float16_says_how_to_scale_the_loss(me: Rank) -> Non
         model.fit(*data(me.rank), verbose=0)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_saved_models_load_without_this_library_and_with_it(me: Rank) -> None:
     model = trained(me, hvd.DistributedOptimizer(keras.optimizers.Adam(0.01)))
@@ -566,6 +611,7 @@ def test_saved_models_load_without_this_library_and_with_it(me: Rank) -> None:
     assert int(again.optimizer.iterations.numpy()) == 8
 
 
+@pytest.mark.extended(except_rows="3x2-node-keras-torch")
 @on_ranks(IN_A_NODE)
 def test_state_from_before_the_wrapping_is_kept(me: Rank) -> None:
     optimizer = keras.optimizers.Adam(0.01)
@@ -635,6 +681,7 @@ def test_wrapping_an_optimizer_again_gives_a_new_one(me: Rank) -> None:
     assert (first.gossip.round, second.gossip.round) == (1, 1)
 
 
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_accurate_keeps_replicas_equal_through_an_overflow(me: Rank) -> None:
     keras.config.set_dtype_policy("mixed_float16")

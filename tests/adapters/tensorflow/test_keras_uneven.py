@@ -34,6 +34,7 @@ def seen() -> dict[tuple[str, str, str], Outcome]:
         return dict(zip(CASES, pool.map(run, CASES), strict=True))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("case", CASES, ids="-".join)
 def test_uneven_steps_end(
     case: tuple[str, str, str], seen: dict[tuple[str, str, str], Outcome]

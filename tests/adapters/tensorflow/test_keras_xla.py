@@ -17,6 +17,7 @@ from gossip_hvd.tensorflow.host_calls import in_xla
 PAIR = on(["tensorflow"], [Job(2)])
 
 
+@pytest.mark.release
 @on_ranks(on(["tensorflow"], [Job(3, "node", 2)]))
 def test_backward_and_update_are_compiled_and_give_the_same_weights(me: Rank) -> None:
     seen, found = {}, []
@@ -43,6 +44,7 @@ def test_backward_and_update_are_compiled_and_give_the_same_weights(me: Rank) ->
     np.testing.assert_allclose(*found, atol=1e-5)
 
 
+@pytest.mark.extended
 @on_ranks(PAIR)
 def test_a_step_that_reads_its_updated_weights_is_not_compiled(me: Rank) -> None:
     class Reading(keras.Sequential):
@@ -57,6 +59,7 @@ def test_a_step_that_reads_its_updated_weights_is_not_compiled(me: Rank) -> None
     assert sum("uses variables after their update" in line for line in said) == (me.rank == 0)
 
 
+@pytest.mark.extended
 @on_ranks(PAIR)
 def test_gradients_in_variables_are_read_before_the_step_clears_them(me: Rank) -> None:
     total = tf.Variable(tf.zeros(3))
@@ -75,6 +78,7 @@ def test_gradients_in_variables_are_read_before_the_step_clears_them(me: Rank) -
     np.testing.assert_array_equal(model.get_weights()[-1], [-0.5] * 3)
 
 
+@pytest.mark.extended
 @on_ranks(PAIR)
 def test_a_step_in_a_function_of_its_own_keeps_its_update(me: Rank) -> None:
     model = compiled(sgd(), small(), jit_compile=True)

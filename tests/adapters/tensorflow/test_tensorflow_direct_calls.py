@@ -9,6 +9,7 @@ from unittest.mock import patch
 import horovod.tensorflow as horovod
 import horovod.tensorflow.keras as horovod_keras
 import numpy as np
+import pytest
 import tensorflow as tf
 from horovod.tensorflow import allreduce  # bound before init
 from keras_models import lines, on, sgd, small, trained
@@ -31,6 +32,7 @@ def named(me: Rank, *names: str):
     assert [one[1] for one in found if one] == ([] if me.rank else list(names)), said
 
 
+@pytest.mark.extended
 @on_ranks(TWO)
 def test_each_call_is_named_once(me: Rank) -> None:
     one = tf.ones([1])
@@ -58,6 +60,7 @@ def test_each_call_is_named_once(me: Rank) -> None:
         trained(me, sgd(), small(), callbacks=[callback], run_eagerly=True)
 
 
+@pytest.mark.extended
 @on_ranks(THREE)
 def test_our_calls_and_those_for_the_node_reach_no_hook(me: Rank) -> None:
     node, everyone = hvd.node_process_set(), hvd.global_process_set

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from launch import launch
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 WARNING = "mpi4py.MPI was imported before tensorflow"
 

@@ -42,6 +42,7 @@ class AutoGraphWarnings(logging.Handler):
         tf.get_logger().removeHandler(self)
 
 
+@pytest.mark.extended
 @on_ranks([*TWO_NODES, *ONE_NODE])
 def test_a_tape_matches_gradients_by_variable(me: Rank) -> None:
     for method in ("crossover", "allreduce"):
@@ -72,6 +73,7 @@ def test_a_tapes_sum_counts_every_rank_once(me: Rank) -> None:
         assert float(tape.gradient(loss, weight)) == (1 + me.rank if own_only else 3), method
 
 
+@pytest.mark.release
 @on_ranks(TWO_NODES)
 def test_the_feature_matrix_says_what_keras_and_a_tape_accept(me: Rank) -> None:
     def accepted(wrap, wrapped, **options) -> bool:
@@ -103,6 +105,7 @@ def test_a_tape_refuses_a_mean_that_is_late(me: Rank) -> None:
         hvd.DistributedGradientTape(tf.GradientTape(), recipe="accurate", timing="awc")
 
 
+@pytest.mark.extended
 @on_ranks([*TWO_NODES, *ONE_NODE])
 def test_an_optimizer_in_a_graph_matches_gradients_by_variable(me: Rank) -> None:
     for method in ("crossover", "allreduce"):
@@ -123,6 +126,7 @@ def test_an_optimizer_in_a_graph_matches_gradients_by_variable(me: Rank) -> None
         assert d.name == "d:0"
 
 
+@pytest.mark.extended
 @on_ranks([*TWO_NODES, *ONE_NODE])
 def test_rows_of_an_embedding_that_only_one_rank_uses(me: Rank) -> None:
     """The gradient of an embedding is sparse. Here rank 1 has no such gradient."""
@@ -201,6 +205,7 @@ def test_a_tape_accepts_other_structures_than_a_list_of_variables(me: Rank) -> N
     assert float(outer.gradient(penalty, [v])[0]) == 2 * 3 * (2 * 2) ** 2
 
 
+@pytest.mark.extended
 @on_ranks(TWO_NODES)
 def test_autograph_does_not_convert_our_functions(me: Rank) -> None:
     weight = tf.Variable([1.0 + me.rank])
@@ -234,6 +239,7 @@ def test_autograph_does_not_convert_our_functions(me: Rank) -> None:
     assert log.lines == []
 
 
+@pytest.mark.extended
 @on_ranks(TWO_NODES)
 def test_a_signature_and_several_tapes(me: Rank) -> None:
     a, b = tf.Variable(1.0), tf.Variable(1.0)

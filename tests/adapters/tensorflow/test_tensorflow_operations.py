@@ -29,6 +29,7 @@ def both_ways(function):
     return [function, tf.function(function)]
 
 
+@pytest.mark.extended(except_rows="3x2-node")
 @on_ranks([*PAIRS, *SOME])
 def test_reductions_over_the_world(me: Rank) -> None:
     mine = tf.constant([1.0 + me.rank, 2.0])
@@ -52,6 +53,7 @@ def test_reductions_over_the_world(me: Rank) -> None:
     np.testing.assert_allclose(small, [ranks.mean(), 2], rtol=1e-3)
 
 
+@pytest.mark.extended(except_rows="3x2-node")
 @on_ranks([*PAIRS, *SOME])
 def test_gathers_broadcasts_and_exchanges(me: Rank) -> None:
     rows = tf.fill([me.rank + 1, 2], float(me.rank))
@@ -82,6 +84,7 @@ def test_scalars_remain_scalars(me: Rank) -> None:
     assert hvd.broadcast(tf.constant(me.rank), 3).shape == ()
 
 
+@pytest.mark.extended
 @on_ranks(TWO_BY_TWO)
 def test_operations_in_a_graph_match_if_ranks_name_tensors_differently(me: Rank) -> None:
     mine = tf.constant([1.0 + me.rank], name=f"rank{me.rank}")
@@ -175,6 +178,7 @@ def test_process_sets_are_added_and_removed_in_scope_world(me: Rank) -> None:
     assert hvd.remove_process_set(some)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(TWO_BY_TWO)
 def test_keras_variables_are_tensors_too(me: Rank) -> None:
     variable = keras.Variable(np.full(3, float(me.rank), "float32"))
@@ -191,6 +195,7 @@ def test_keras_variables_are_tensors_too(me: Rank) -> None:
     np.testing.assert_array_equal(plain.numpy(), [3.0])
 
 
+@pytest.mark.extended
 @on_ranks(PAIRS)
 def test_variables_are_broadcast_inside_a_graph(me: Rank) -> None:
     """Horovod's TensorFlow 2 example does this after the first update."""
@@ -232,6 +237,7 @@ def test_operations_have_the_same_gradients_as_horovods(me: Rank) -> None:
     np.testing.assert_allclose(tape.gradient(w, x), [2.5 if me.rank == 2 else 0.0] * 2)
 
 
+@pytest.mark.release
 @on_ranks(PAIRS)
 def test_gradients_in_a_graph_match_if_ranks_have_built_different_graphs(me: Rank) -> None:
     for _ in range(3 * me.rank):
@@ -256,6 +262,7 @@ def test_gradients_in_a_graph_match_if_ranks_have_built_different_graphs(me: Ran
         np.testing.assert_allclose(found, np.full((me.size, 2), wanted), rtol=1e-6)
 
 
+@pytest.mark.extended
 @on_ranks(PAIRS)
 def test_a_lookup_in_a_result_has_a_gradient(me: Rank) -> None:
     """A contrastive loss over the rows of all ranks does this. tf.gather has a sparse gradient."""
@@ -282,6 +289,7 @@ def test_a_lookup_in_a_result_has_a_gradient(me: Rank) -> None:
             np.testing.assert_allclose(run(), wanted)
 
 
+@pytest.mark.extended
 @on_ranks(PAIRS)
 def test_gradients_return_to_the_ranks_that_sent_the_rows(me: Rank) -> None:
     """The gradient of each row depends on the rank that received it."""
@@ -366,6 +374,8 @@ def loop(me: Rank, optimizer, *, graph: bool, tape: bool, **options):
     return model
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node")
 @on_ranks(PAIRS)
 def test_a_custom_loop_with_our_optimizer(me: Rank) -> None:
     results = []
@@ -379,6 +389,7 @@ def test_a_custom_loop_with_our_optimizer(me: Rank) -> None:
     np.testing.assert_allclose(*results, atol=1e-6)
 
 
+@pytest.mark.release
 @on_ranks([PAIRS[1], *soak_only(PAIRS[0])])
 def test_a_custom_loop_with_the_tape(me: Rank) -> None:
     for graph in (True, False):
@@ -389,6 +400,7 @@ def test_a_custom_loop_with_the_tape(me: Rank) -> None:
         assert not differ(me.gather(values(model)))
 
 
+@pytest.mark.extended
 @on_ranks([TWO_BY_TWO[0]])
 def test_the_round_of_a_tape_follows_all_averages_of_its_graph(me: Rank) -> None:
     """Otherwise it may block the thread that has to start an all-reduce, on some ranks only."""
@@ -415,6 +427,7 @@ def test_the_round_of_a_tape_follows_all_averages_of_its_graph(me: Rank) -> None
     hvd.average_variables(model.trainable_variables)
 
 
+@pytest.mark.release
 @on_ranks([TWO_BY_TWO[0], *soak_only(TWO_BY_TWO[1])])
 def test_the_tape_mixes_between_gradient_and_update(me: Rank) -> None:
     """The expected result for two nodes is computed here: x ← (x₀ + x₁) / 2 − γ g(x)."""
@@ -440,6 +453,7 @@ def test_the_tape_mixes_between_gradient_and_update(me: Rank) -> None:
     np.testing.assert_allclose(values(model), wanted, atol=2e-6)
 
 
+@pytest.mark.release
 @on_ranks(PAIRS)
 def test_the_tape_with_allreduce_and_with_overlap(me: Rank) -> None:
     model = loop(me, keras.optimizers.SGD(0.1), graph=True, tape=True, method="allreduce")
@@ -448,6 +462,7 @@ def test_the_tape_with_allreduce_and_with_overlap(me: Rank) -> None:
     assert_nodes_agree(me, model)
 
 
+@pytest.mark.extended(except_rows="3x2-node")
 @on_ranks(PAIRS)
 def test_tape_and_optimizer_together_are_refused(me: Rank) -> None:
     optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(0.1))

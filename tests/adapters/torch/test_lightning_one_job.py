@@ -15,7 +15,6 @@ import pytest
 import warm
 from launch import PROGRAMS, environment
 from one_job_machines import Job, assert_one_model, rows_of, said, steps_of
-from repeats import soak_only
 
 pytestmark = pytest.mark.slow
 
@@ -68,6 +67,7 @@ def head_alone(machines, steps):
     return head.weight.sum().item()
 
 
+@pytest.mark.release
 def test_no_ordinary_step_waits_for_the_other_machine(tmp_path):
     common = {"steps": 8, "gossip": {"method": "local_sgd", "period": 8}, "saves every": 1e6}
     common["trainer"] = {"max_time": {"days": 1}}
@@ -78,6 +78,7 @@ def test_no_ordinary_step_waits_for_the_other_machine(tmp_path):
         assert_one_model(a, b)
 
 
+@pytest.mark.release
 def test_batches_of_8_and_16_with_a_checkpoint_that_is_on_one_disk(tmp_path):
     common, a, b = {"data": "sampler"}, {"batch": 8}, {"batch": 8, "accumulation": 2}
     first = run(tmp_path, {**common, "steps": 10, "gossip": {"method": "allreduce"}}, a, b)
@@ -95,12 +96,14 @@ def test_batches_of_8_and_16_with_a_checkpoint_that_is_on_one_disk(tmp_path):
     assert said(a, "rounds") == [{"count": 12}]
 
 
+@pytest.mark.release
 def test_a_checkpoint_that_no_machine_has_is_an_error(tmp_path):
     for one in run(tmp_path, {"resume": "saved/typo.ckpt"}, well=False):
         assert "not found on any machine: saved/typo.ckpt" in one.text
         assert not steps_of(one)
 
 
+@pytest.mark.release
 def test_a_slow_machine_accumulates_less_also_after_a_resume(tmp_path):
     common, speeds = {"batch": 2, "accumulation": 3}, (None, "1/3")
     first = run(tmp_path, {**common, "steps": 8}, speeds=speeds)
@@ -111,6 +114,7 @@ def test_a_slow_machine_accumulates_less_also_after_a_resume(tmp_path):
     assert sorted(rows(first, range(8)) + rows(again, range(8, 12))) == ALL_ROWS
 
 
+@pytest.mark.release
 def test_the_speed_auto_runs_no_pass_before_training_and_names_the_other_way(tmp_path):
     common = {"batch": 8, "steps": 2}
     a, b = run(tmp_path, common, speeds=("auto", "auto"))
@@ -120,6 +124,7 @@ def test_the_speed_auto_runs_no_pass_before_training_and_names_the_other_way(tmp
     assert said(a, "rounds") == [{"count": 2}]
 
 
+@pytest.mark.release
 def test_metrics_that_differ_give_one_best_model_one_rate_and_one_stop(tmp_path):
     """Alone, a would find its best after step 4 and b never. The means are 5, 4, 3, 3.5, 4."""
     a, b = run(
@@ -139,6 +144,7 @@ def test_metrics_that_differ_give_one_best_model_one_rate_and_one_stop(tmp_path)
     assert "the validation metric 'score' differs between the machines" in a.text
 
 
+@pytest.mark.release
 def test_a_new_disk_gets_the_best_checkpoint_and_the_patience_that_is_left(tmp_path):
     common = {"scores": [1, 2, 3, 4, 5, 6], "package": "pytorch_lightning"}
     pytest.importorskip("pytorch_lightning")
@@ -149,6 +155,7 @@ def test_a_new_disk_gets_the_best_checkpoint_and_the_patience_that_is_left(tmp_p
     assert said(a, "best") == said(b, "best") == said(first, "best")
 
 
+@pytest.mark.release
 def test_one_machines_clock_saves_and_stops_all(tmp_path):
     common = {"steps": 12_000, "pause": 0.02}
     limit = {"trainer": {"max_time": {"seconds": 2}}}
@@ -157,6 +164,7 @@ def test_one_machines_clock_saves_and_stops_all(tmp_path):
     assert saved_in(tmp_path / "a") == saved_in(tmp_path / "b") != []
 
 
+@pytest.mark.release
 def test_a_callback_that_saves_on_one_machine_and_a_second_gossip_callback(tmp_path):
     a, _ = run(tmp_path, {"steps": 7, "way": "twice", "pause": 0.02}, {"saves after": 2})
     assert "alone.ckpt" in saved_in(tmp_path / "a")
@@ -164,6 +172,7 @@ def test_a_callback_that_saves_on_one_machine_and_a_second_gossip_callback(tmp_p
     assert said(a, "rounds") == [{"count": 7}]
 
 
+@pytest.mark.release
 def test_request_stop_saves_on_all_and_the_epoch_goes_on_afterwards(tmp_path):
     first = run(tmp_path, {"steps": 120, "pause": 0.05}, b={"requests stop": 1})
     done = len(steps_of(first[0]))
@@ -174,6 +183,7 @@ def test_request_stop_saves_on_all_and_the_epoch_goes_on_afterwards(tmp_path):
     assert rows(first + again, range(end - 12, end)) == ALL_ROWS
 
 
+@pytest.mark.release
 def test_sigterm_lets_a_machine_save_and_leave_and_the_tracker_passes_on(tmp_path):
     with Job("lightning", tmp_path) as job:
         signal = {"killed at": 1, "signal": "SIGTERM"}
@@ -188,6 +198,7 @@ def test_sigterm_lets_a_machine_save_and_leave_and_the_tracker_passes_on(tmp_pat
     assert steps_of(b, "log")[-1] == 59
 
 
+@pytest.mark.release
 def test_data_of_their_own_stays_whole_and_needs_a_number_of_steps(tmp_path):
     a, b = {"rows": [0, 40]}, {"rows": [40, 96]}
     for one in run(tmp_path, {"trainer": BY_EPOCHS}, a, b, well=False):
@@ -197,6 +208,7 @@ def test_data_of_their_own_stays_whole_and_needs_a_number_of_steps(tmp_path):
     assert "every epoch ends after 10" in first.text
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("data", ["loader", "subset"])
 def test_equal_parts_that_the_script_has_made_are_not_divided_again(data, tmp_path):
     both = run(tmp_path, {"steps": 12, "data": data}, {"rows": [0, 48]}, {"rows": [48, 96]})
@@ -204,11 +216,13 @@ def test_equal_parts_that_the_script_has_made_are_not_divided_again(data, tmp_pa
     assert "same batches" not in both[0].text
 
 
+@pytest.mark.release
 def test_several_loaders_are_divided_too(tmp_path):
     both = run(tmp_path, {"data": "two", "steps": 12}, b={"seed": 1})
     assert rows(both, range(12)) == ALL_ROWS
 
 
+@pytest.mark.release
 def test_the_stream_that_runs_out_first_ends_the_epoch_for_all(tmp_path):
     common = {"data": "stream", "trainer": BY_EPOCHS, "pause": 0.02}
     a, b = run(tmp_path, common, {"rows": [0, 16]}, {"rows": [16, 96]})
@@ -217,6 +231,7 @@ def test_the_stream_that_runs_out_first_ends_the_epoch_for_all(tmp_path):
     assert "another machine's stream has run out" in b.text
 
 
+@pytest.mark.release
 def test_gossip_strategy_resumes_from_the_furthest_and_saves_on_every_machine(tmp_path):
     pytest.importorskip("horovod")
     first = run(tmp_path, {"way": "strategy", "steps": 8})
@@ -228,6 +243,7 @@ def test_gossip_strategy_resumes_from_the_furthest_and_saves_on_every_machine(tm
     assert saved_in(tmp_path / "a") == saved_in(tmp_path / "b")
 
 
+@pytest.mark.release
 def test_gossip_strategy_joins_a_running_job(tmp_path):
     pytest.importorskip("horovod")
     endless = {
@@ -246,6 +262,7 @@ def test_gossip_strategy_joins_a_running_job(tmp_path):
     assert rows([again, b], range(start, start + 12)) == ALL_ROWS
 
 
+@pytest.mark.release
 def test_a_resume_with_weight_averaging_and_a_schedule_by_estimated_steps(tmp_path):
     common = {"estimates": True, "averages": True, "trainer": {**BY_EPOCHS, "max_epochs": 3}}
     common["trainer"] |= {"enable_progress_bar": True, "limit_val_batches": 1}
@@ -259,6 +276,7 @@ def test_a_resume_with_weight_averaging_and_a_schedule_by_estimated_steps(tmp_pa
     assert rates[0] == rates[1]
 
 
+@pytest.mark.release
 def test_lightnings_own_launcher_beside_a_single_device(tmp_path):
     options = {"steps": 8, "scores": [3, 2], "trainer": {"devices": 2, "strategy": "ddp"}}
     with Job("lightning", tmp_path) as job:
@@ -283,6 +301,7 @@ def sharded(job, name, options):
     ]
 
 
+@pytest.mark.release
 def test_fsdp2_shards_inside_each_machine_and_resumes_with_a_new_disk(tmp_path):
     pytest.importorskip("torch", minversion="2.6")
     pytest.importorskip("lightning", minversion="2.3")
@@ -301,13 +320,13 @@ def test_fsdp2_shards_inside_each_machine_and_resumes_with_a_new_disk(tmp_path):
     assert said(runs[4], "head")[0] == said(runs[0], "head")[-1]
 
 
-@pytest.mark.parametrize("lost_after", soak_only(2))
-def test_a_machine_returns_to_a_sharded_job(lost_after, tmp_path):
+@pytest.mark.release
+def test_a_machine_returns_to_a_sharded_job(tmp_path):
     pytest.importorskip("torch", minversion="2.6")
     pytest.importorskip("lightning", minversion="2.3")
     options = {"steps": 12_000, "batch": 2, "pause": 0.2}
     with Job("lightning", tmp_path) as job:
-        lost = sharded(job, "a", {**options, "killed at": lost_after})
+        lost = sharded(job, "a", {**options, "killed at": 2})
         lost[0].wait_for("gossip_hvd: ")
         ranks = sharded(job, "b", options)
         ranks[0].wait_for('"step": 5')
@@ -316,6 +335,7 @@ def test_a_machine_returns_to_a_sharded_job(lost_after, tmp_path):
     assert steps_of(ranks[2])[0] > 5
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", ["DeepSpeedStrategy", "FSDPStrategy"])
 def test_deepspeed_and_fsdp1_are_refused_before_their_setup(name):

@@ -51,6 +51,7 @@ def predict_steps(kind, options, scale=1.0, dtype=torch.float32, size=2311):
     return step.is_compiled(inputs)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("scale", [1.0, 0.37109375])
 @pytest.mark.parametrize(("kind", "options"), PLAIN)
 def test_usual_optimizers_are_predicted_by_the_c_loops(kind, options, scale):

@@ -38,6 +38,7 @@ def fail(step):
         step(lambda: 1 / 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("scheduled", [False, True])
 def test_a_step_that_was_taken_before_the_hooks_may_fail(scheduled):
     """A wrapper of the class would see neither call, and one of the instance not this name."""

@@ -65,6 +65,7 @@ def messages() -> list[tuple[str, str]]:
     ]
 
 
+@pytest.mark.extended
 def test_no_message_names_horovods_interface(messages: list[tuple[str, str]]) -> None:
     assert [(file, text) for file, text in messages if OF_HOROVOD.search(text)] == []
 

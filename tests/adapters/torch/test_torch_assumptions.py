@@ -20,6 +20,8 @@ from warned import warned
 import gossip_hvd.torch as hvd
 from gossip_hvd.torch.core.checks.local_parameters import local_among
 
+pytestmark = pytest.mark.large_model
+
 NODES = [Job(2), Job(3, "node", 2)]
 
 
@@ -114,6 +116,7 @@ DIVIDED = [
 ]
 
 
+@pytest.mark.release
 @on_ranks(NODES)
 def test_updates_that_an_owner_makes_for_all_are_named(me: Rank) -> None:
     for case in DIVIDED:
@@ -124,6 +127,7 @@ def test_updates_that_an_owner_makes_for_all_are_named(me: Rank) -> None:
             train(me, **case, recipe="accurate")
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_zero_over_torch_distributed_is_named(me: Rank) -> None:
     from torch.distributed.optim import ZeroRedundancyOptimizer
@@ -174,6 +178,7 @@ def warms_up(model, optimizer, step):
     optimizer.param_groups[0]["lr"] = 0.01 * min(step + 1, 5)
 
 
+@pytest.mark.release
 @on_ranks(NODES)
 def test_ordinary_scripts_get_no_warning(me: Rank) -> None:
     normalized = network()
@@ -207,6 +212,8 @@ def sets(key, value, *steps):
     return between
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="4x1-node")
 @on_ranks([Job(2), Job(2, "world"), Job(2, "node", 2), Job(4)])
 def test_hyperparameters_and_step_counts_that_differ_are_named_once(me: Rank) -> None:
     last = me.size - 1
@@ -238,6 +245,7 @@ def test_hyperparameters_and_step_counts_that_differ_are_named_once(me: Rank) ->
         train(me, between=sets("lr", 0.01, 0))
 
 
+@pytest.mark.extended
 @needs("torch", "2.3", "a GradScaler for the CPU")
 @on_ranks([Job(2)])
 def test_a_schedule_may_lag_where_a_loss_scaler_has_skipped_a_step(me: Rank) -> None:
@@ -257,6 +265,7 @@ def test_a_schedule_may_lag_where_a_loss_scaler_has_skipped_a_step(me: Rank) -> 
                 taken += not overflows
 
 
+@pytest.mark.extended(except_rows="2x1-node")
 @on_ranks([Job(2), Job(2, "world"), Job(2, "node", 2)])
 def test_ranks_that_have_joined_are_not_compared(me: Rank) -> None:
     model = network()
@@ -392,6 +401,7 @@ def table_after(me, kind, rows=1000, *, sparse=True, frequent=0, steps=4, **opti
     return table.weight[0, 0].item()
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_rare_rows_are_named_and_the_remedies_work(me: Rank) -> None:
     adam, gossip = torch.optim.SparseAdam, {"method": "crossover"}

@@ -23,6 +23,8 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.transport.exchange import Exchange
 from gossip_hvd.transport.mpi import MpiWire
 
+pytestmark = [pytest.mark.large_model, pytest.mark.slow_link]
+
 TWO = [Job(2)]
 NODES = [Job(2), Job(3, "node", 2), Job(4)]
 STEPS = 5
@@ -97,6 +99,7 @@ OPTIMIZERS = (
 )
 
 
+@pytest.mark.release(except_rows="3x")
 @on_ranks(NODES)
 def test_predicted_steps_have_the_bits_of_blocking_ones(rank: Rank) -> None:
     def schedule(run):
@@ -108,6 +111,7 @@ def test_predicted_steps_have_the_bits_of_blocking_ones(rank: Rank) -> None:
         assert both(rank, {"step": schedule}, make=make).early == [False, True, True, True, True]
 
 
+@pytest.mark.extended
 @on_ranks(TWO)
 def test_several_threads_predict_the_same_bits(rank: Rank) -> None:
     before = torch.get_num_threads()
@@ -119,6 +123,7 @@ def test_several_threads_predict_the_same_bits(rank: Rank) -> None:
         torch.set_num_threads(before)
 
 
+@pytest.mark.extended
 @on_ranks([Job(4)])
 def test_with_latency_the_order_keeps_the_bits_and_needs_no_timeout(rank: Rank) -> None:
     def far(comm, round_trip, sockets, fragment):
@@ -146,6 +151,7 @@ def test_with_latency_the_order_keeps_the_bits_and_needs_no_timeout(rank: Rank) 
             assert run.optimizer.gossip.engine.ctx.wire.fragment == 4000
 
 
+@pytest.mark.release
 @on_ranks(NODES)
 def test_methods_wires_and_dtypes_keep_their_bits(rank: Rank) -> None:
     for options in (
@@ -171,6 +177,8 @@ MEANS = (
 )
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node")
 @on_ranks(NODES)
 def test_all_reduce_keeps_its_bits_with_any_optimizer_and_clipping(rank: Rank) -> None:
     for options in MEANS:
@@ -178,6 +186,7 @@ def test_all_reduce_keeps_its_bits_with_any_optimizer_and_clipping(rank: Rank) -
         assert len({one.numpy().tobytes() for one in rank.gather(run.weights())}) == 1
 
 
+@pytest.mark.extended(except_rows="3x|4x")
 @on_ranks([Job(2), Job(4, "node", 2)])
 def test_bytes_travel_before_the_next_gradient_is_computed(rank: Rank) -> None:
     def await_bytes(gossip, before, _):
@@ -204,6 +213,7 @@ def test_bytes_travel_before_the_next_gradient_is_computed(rank: Rank) -> None:
     assert len(seen) == 1 + len(means)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks([Job(2), Job(4, "node", 2)])
 def test_buffers_take_at_most_one_shard_more_than_blocking(rank: Rank) -> None:
     for options in {}, {"wire_dtype": "int8"}:
@@ -218,6 +228,7 @@ def clip(run):
     assert torch.nn.utils.clip_grad_norm_(run.parameters, 0.05) > 0.05
 
 
+@pytest.mark.extended
 @on_ranks([Job(2), Job(4, "node", 2)])
 def test_clipped_steps_keep_the_mean_and_depend_on_no_timing(rank: Rank) -> None:
     def step(run):
@@ -308,6 +319,7 @@ def every_second(run):
         run.optimizer.step()
 
 
+@pytest.mark.extended
 @on_ranks(TWO)
 def test_loops_that_cannot_be_predicted_block(rank: Rank) -> None:
     for loop in (
@@ -341,6 +353,7 @@ def test_a_backward_through_a_critic_that_has_stepped_is_not_predicted(rank: Ran
     both(rank, {"step": step})
 
 
+@pytest.mark.extended
 @on_ranks([Job(2), Job(3, "node", 2)])
 def test_accumulation_and_unused_parameters_keep_the_bits(rank: Rank) -> None:
     def twice(run):
@@ -356,6 +369,7 @@ def test_accumulation_and_unused_parameters_keep_the_bits(rank: Rank) -> None:
         both(rank, {"backward": partly}, **options)
 
 
+@pytest.mark.extended
 @on_ranks(TWO)
 def test_gradients_that_change_during_backward_keep_the_bits(rank: Rank) -> None:
     def shared(run):
@@ -423,6 +437,7 @@ def test_a_clipped_run_resumes_to_the_bit(rank: Rank) -> None:
     assert torch.equal(*(run.train(3, between=clip).weights() for run in (first, second)))
 
 
+@pytest.mark.extended
 @on_ranks([Job(2), Job(3, "node", 2)])
 def test_the_gpu_path_keeps_its_bits(rank: Rank) -> None:
     with a_card() as device:
@@ -432,6 +447,7 @@ def test_the_gpu_path_keeps_its_bits(rank: Rank) -> None:
             assert options.keys() & {"recipe", "dtype"} or all(run.early[1:])
 
 
+@pytest.mark.extended
 @on_ranks([Job(3, "node", 2), Job(4, "world", 2)])
 def test_shards_on_gpus_pass_through_horovod(rank: Rank) -> None:
     post, sent = Exchange._post, []

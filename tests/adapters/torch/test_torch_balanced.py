@@ -24,6 +24,8 @@ from gossip_hvd.failures import waits
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
 
+pytestmark = pytest.mark.large_model
+
 JOBS = [Job(2), Job(2, "world"), Job(3, "node", 2)]
 
 
@@ -62,6 +64,7 @@ def assert_as_undivided(me: Rank, model, data, notes: list, passes: int = 1) -> 
     torch.testing.assert_close(flat(model), flat(alone), rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.extended
 @on_ranks([Job(1), *JOBS])
 def test_allreduce_has_the_gradient_of_the_undivided_batch(me: Rank) -> None:
     """The last batch has one sample, so some rank has none; accumulation spans two epochs."""
@@ -113,6 +116,7 @@ def test_under_gossip_the_mean_of_the_nodes_takes_the_undivided_step_of_sgd(me: 
     assert_as_undivided(me, model, data, notes)
 
 
+@pytest.mark.extended
 @on_ranks([Job(2), Job(3, "node", 2)])
 def test_all_ranks_follow_measured_speeds_at_the_same_batch(me: Rank) -> None:
     """By a clock that counts real waits, and one second for a sample; two on the slow rank."""
@@ -171,6 +175,7 @@ def test_waits_count_once_and_not_in_threads_of_the_library() -> None:
         assert 0.01 <= waited <= time.monotonic() - start if counts else waited == 0
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_a_run_resumes_in_the_middle_of_an_epoch_with_the_same_bits(me: Rank) -> None:
     def run(folder: str, stop: int | None) -> torch.Tensor:
@@ -269,6 +274,7 @@ def assert_divided_batches_train_as_one(me: Rank, batches, data, steps: int, wor
     torch.testing.assert_close(flat(model), flat(alone), rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.extended(except_rows="3x2-node")
 @on_ranks([Job(2), Job(3, "node", 2)])
 def test_a_batch_sampler_weighs_ranks_that_differ_in_batch_size_and_accumulation(me: Rank) -> None:
     """With batches of one, the last step has empty passes; the third run begins at a step."""

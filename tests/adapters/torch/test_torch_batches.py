@@ -13,6 +13,8 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.job import batching, session
 from gossip_hvd.transport.estimator import LinkEstimator
 
+pytestmark = [pytest.mark.large_model, pytest.mark.slow_link]
+
 LAYER = 4 * 200 * 200
 """Bytes of each of the model's eight buckets."""
 
@@ -35,6 +37,8 @@ def backward(model, optimizer, before_first_layer=lambda _: None):
     model[1:](hidden).square().mean().backward()
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="2x1")
 @on_ranks([Job(2), Job(3, "node", 2), Job(4)])
 def test_batches_change_no_bit_even_if_predictions_are_inexact(rank: Rank) -> None:
     def train(batch, **options):

@@ -21,6 +21,8 @@ from torch.nn.utils import prune
 
 import gossip_hvd.torch as hvd
 
+pytestmark = pytest.mark.large_model
+
 JOBS = [Job(4), Job(4, "node", 2)]
 IN_FLIGHT = {"method": "ceca", "timing": "awc"}
 """A method that has its own array, with a timing that leaves an exchange in flight."""
@@ -60,6 +62,7 @@ def error_on_all(me: Rank, message: str, action: Any) -> None:
     assert len(set(me.gather(str(caught.value)))) == 1, "ranks raised different errors"
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(JOBS)
 def test_torch_save_can_save_a_state_taken_during_an_exchange(me: Rank) -> None:
     model, optimizer = made(**IN_FLIGHT)
@@ -82,6 +85,7 @@ def test_torch_save_can_save_a_state_taken_during_an_exchange(me: Rank) -> None:
     assert all(torch.equal(a, b) for a, b in pairs)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(JOBS)
 def test_taking_a_state_waits_for_no_rank_and_changes_nothing(me: Rank) -> None:
     runs = []
@@ -132,6 +136,7 @@ def test_a_state_that_does_not_fit_on_one_rank_is_refused_on_all(me: Rank) -> No
     gossip.load_state_dict(late)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(JOBS)
 def test_a_rank_that_cannot_write_is_an_error_on_all_ranks_and_old_files_remain(me: Rank) -> None:
     model, optimizer = made(**IN_FLIGHT)
@@ -176,6 +181,7 @@ def test_state_that_is_not_plain_is_named_on_all_ranks(me: Rank) -> None:
         assert hvd.restore(path, model=model, optimizer=optimizer) is None
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(JOBS)
 def test_all_nodes_continue_from_the_same_checkpoint(me: Rank) -> None:
     """Nodes have separate disks. Node 1's newest file is damaged; node 0 lacks the one before."""
@@ -252,6 +258,7 @@ def test_equal_tensors_are_restored_with_separate_memory(me: Rank) -> None:
     assert found.extra[1].sum() == 0
 
 
+@pytest.mark.extended
 @on_ranks(JOBS)
 def test_several_models_by_name_and_another_model_is_refused(me: Rank) -> None:
     pairs = {"g": made(), "d": made(method="gossip")}

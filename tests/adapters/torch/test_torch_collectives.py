@@ -110,6 +110,7 @@ def test_allreduce_in_place_changes_the_tensor(me: Rank) -> None:
     assert result.data_ptr() == mine.data_ptr()
 
 
+@pytest.mark.extended(except_rows="3x2-node")
 @on_ranks(MANY)
 def test_broadcast_gives_every_rank_the_roots_tensor(me: Rank) -> None:
     for root in {0, me.size - 1}:
@@ -170,6 +171,7 @@ def same(a: torch.nn.Module, b: torch.nn.Module) -> bool:
     return all(torch.equal(t, theirs[name]) for name, t in a.state_dict().items())
 
 
+@pytest.mark.extended(except_rows="3x2-node")
 @on_ranks(MANY)
 def test_broadcast_parameters_makes_models_equal(me: Rank) -> None:
     for root in {0, me.size - 1}:
@@ -293,6 +295,7 @@ def test_broadcast_optimizer_state_refuses_what_needs_pickle(me: Rank) -> None:
         hvd.broadcast_optimizer_state(optimizer, 0)
 
 
+@pytest.mark.extended(except_rows="3x2-node")
 @on_ranks(ALL)
 def test_average_parameters_is_the_exact_mean(me: Rank) -> None:
     model = many_kinds(me.rank)
@@ -310,6 +313,7 @@ def test_average_parameters_is_the_exact_mean(me: Rank) -> None:
         assert torch.equal(mine, dict(others[me.rank].named_buffers())[name]), name
 
 
+@pytest.mark.extended(except_rows="3x2-node")
 @on_ranks(ALL)
 def test_average_parameters_takes_buffers_on_request(me: Rank) -> None:
     model = many_kinds(me.rank)
@@ -350,6 +354,7 @@ def test_average_parameters_covers_new_and_frozen_parameters(me: Rank) -> None:
     require_equal(both)
 
 
+@pytest.mark.extended(except_rows="3x2-node")
 @on_ranks(ALL)
 def test_average_parameters_and_consensus_distance_in_training(me: Rank) -> None:
     torch.manual_seed(0)
@@ -412,6 +417,7 @@ def test_the_thread_that_waits_runs_small_operations_itself(me: Rank) -> None:
         me.settle()
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks([Job(2), Job(4, "node", 2)])
 def test_threads_that_wait_share_the_work_with_the_librarys_thread(me: Rank) -> None:
     def work(number: int) -> list[float]:

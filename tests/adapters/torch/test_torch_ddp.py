@@ -33,6 +33,7 @@ def checked(
     return results
 
 
+@pytest.mark.release
 def test_nodes_of_one_rank_have_the_bits_of_horovod(tmp_path: Path) -> None:
     names = ("bits", *HABITS, "compiled", "mistakes", "advice", "skipped_step_of_a_trial")
     names += ("broadcast_of_what_differs", "observed", "imports")
@@ -43,16 +44,24 @@ def test_nodes_of_one_rank_have_the_bits_of_horovod(tmp_path: Path) -> None:
     assert ours["bits"] == theirs["bits"]
 
 
+def test_three_nodes_train_as_ddp_and_differ_until_they_are_averaged(tmp_path: Path) -> None:
+    names = "allreduce_is_ddp", "nodes_differ_until_the_average"
+    checked(tmp_path, "torchrun", 3, *names, NODE_SIZE="1")
+
+
+@pytest.mark.extended
 def test_nodes_of_two_ranks(tmp_path: Path) -> None:
     names = (*HABITS, "several_models_and_sparse_gradients", "sharded", "checkpoints")
     names += ("skipped_steps", "late_step")
     checked(tmp_path, "torchrun", 4, *names, "checkpoints_of_several_optimizers", NODE_SIZE="2")
 
 
+@pytest.mark.release
 def test_sites_of_unequal_size(tmp_path: Path) -> None:
     checked(tmp_path, "torchrun", 3, *HABITS, NODE_SIZE="1", SITES="0,1;2")
 
 
+@pytest.mark.release
 def test_the_self_test_needs_no_mpi() -> None:
     program = "import sys, gossip_hvd.cli; sys.exit(gossip_hvd.cli.main(['info', '--check']))"
     environ = {"GLOO_SOCKET_IFNAME": "lo", **WITHOUT_MPI}
@@ -83,6 +92,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.release
 def test_a_failed_rank_ends_the_job_and_a_restart_resumes(tmp_path: Path) -> None:
     environ = {"PET_MAX_RESTARTS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"
@@ -94,6 +104,7 @@ def test_a_failed_rank_ends_the_job_and_a_restart_resumes(tmp_path: Path) -> Non
     assert not done.left
 
 
+@pytest.mark.release
 def test_a_store_that_outlives_a_restart_is_named(tmp_path: Path) -> None:
     pytest.importorskip("torch", minversion="2.13")
     environ = {"PET_MAX_RESTARTS": "1", "GLOO_SOCKET_IFNAME": "lo"}
@@ -133,6 +144,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.release
 def test_ranks_of_multiprocessing_end_in_every_case(tmp_path: Path) -> None:
     (program := tmp_path / "workers.py").write_text(WORKERS)
     how = {"launcher": "python", "cold": True, "environ": {"GLOO_SOCKET_IFNAME": "lo"}}
@@ -158,6 +170,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.extended
 def test_a_ddp_that_is_not_attached_is_named(tmp_path: Path) -> None:
     environ = {"GLOO_SOCKET_IFNAME": "lo"}
     done = launch(BOTH, 2, f"{tmp_path}", limit=120, environ=environ)
@@ -209,6 +222,7 @@ dist.destroy_process_group()
 """
 
 
+@pytest.mark.release
 def test_a_job_that_sigterm_has_stopped_resumes_to_the_bit(tmp_path: Path) -> None:
     environ = {"GLOO_SOCKET_IFNAME": "lo"}
     done = launch(TERMINATED, 2, f"{tmp_path}", launcher="torchrun", limit=120, environ=environ)

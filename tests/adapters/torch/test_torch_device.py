@@ -130,12 +130,14 @@ def assert_as_on_the_cpu(method: Method, timing: str, within: float = 1e-6, **ho
     torch.testing.assert_close(found, expected, rtol=within, atol=within)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float64], ids=str)
 def test_sparse_sums_have_the_bits_of_the_cpu(dtype: torch.dtype) -> None:
     with device_runs("encode", "summed", of=DeviceTopK):
         assert_as_on_the_cpu(Sparse(100), "awc", 0, dtype=dtype)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_no_bit_depends_on_where_the_arrays_are(dtype: torch.dtype, monkeypatch: Any) -> None:
     """With a lead, a skipped step and a merge; the ranks of a node differ in their room."""
@@ -180,6 +182,8 @@ def test_only_sparse_messages_reach_the_host(monkeypatch: pytest.MonkeyPatch) ->
     assert all(np.array_equal(first, other) for other in others)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "timing"), [c for c in COVERING if runs_on_device(ROWS[c[0]].method)]
@@ -188,6 +192,7 @@ def test_every_method_that_runs_on_device(name: str, timing: str) -> None:
     assert_as_on_the_cpu(ROWS[name].method, timing)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("timing", ["atc", "awc"])
 @pytest.mark.parametrize(
@@ -282,6 +287,7 @@ class Allocations(TorchDispatchMode):
         self.most = max(self.most, self.now)
 
 
+@pytest.mark.release
 @needs("torch", "2.2", "a weak reference to a storage")
 @pytest.mark.parametrize(
     ("method", "timing", "how", "per_value"),
@@ -363,6 +369,7 @@ def test_nodes_with_and_without_a_gpu_share_one_model(monkeypatch: pytest.Monkey
     assert len({one.arrays["shared"].tobytes() for one in values}) == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("method", "timing"), [(Crossover(), "atc"), (Crossover(), "awc"), (RoundedAllReduce(), "atc")]
 )
@@ -485,6 +492,7 @@ ddp.shutdown()
 """
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.skipif(torch.cuda.is_available(), reason="make test-gpu has this case with NCCL")
 def test_a_skipped_step_does_not_wait_for_the_compute_stream() -> None:
@@ -574,6 +582,7 @@ ddp.shutdown()
 """
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_the_groups_of_a_node_have_the_timeout_of_the_programs_group() -> None:
     outcome = launch(INHERITS_THE_TIMEOUT, 2, launcher="torchrun", limit=120)
@@ -590,6 +599,7 @@ def test_a_gpu_has_a_name_before_it_has_a_uuid(monkeypatch: pytest.MonkeyPatch) 
     assert name("", 1) == name("3,1", 1) == name("1", 0) != name("3,1", 0)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @needs("torch", "2.4", "torch.amp.GradScaler on the CPU, and Module.compile")
 def test_the_program_of_make_test_gpu(tmp_path: Path) -> None:

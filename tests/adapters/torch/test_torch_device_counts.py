@@ -11,11 +11,12 @@ import pytest
 import torch
 from gpu.values import OPTIONS
 from launch import ROOT, launch
-from machines import Machines, torchrun
+from machines import Machines, warm_torchrun
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(torch.cuda.is_available(), reason="the stand-in does the counting"),
+    pytest.mark.release,
 ]
 
 SHRINK = 16
@@ -45,7 +46,9 @@ def test_machines_that_meet_by_address_have_the_same_budgets(tmp_path: Path) -> 
     environ = {"PYTHONPATH": f"{ROOT}{os.pathsep}{ROOT / 'tests'}"}
     with Machines(tmp_path) as machines:
         both = [
-            machines.start(f"{ranks}", *torchrun(ranks), PROGRAM, SHRINK, *cases, environ=environ)
+            machines.start(
+                f"{ranks}", *warm_torchrun(ranks), PROGRAM, SHRINK, *cases, environ=environ
+            )
             for ranks in (2, 1)
         ]
         check_cases(cases, "".join(one.ends().text for one in both), 3)

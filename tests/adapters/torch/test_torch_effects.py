@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from typing import Any
 
+import pytest
 import torch
 from academic import batch, plain, vector
 from rank import Rank
@@ -12,6 +13,8 @@ from ranks import Job, on_ranks
 from test_torch_notices import logged
 
 import gossip_hvd.torch as hvd
+
+pytestmark = pytest.mark.large_model
 
 TWO_NODES = [Job(2), Job(3, "node", 2)]
 OUTER = {"method": "diloco", "period": 2}
@@ -57,6 +60,7 @@ def test_fp16_halves_the_bytes_of_allreduce_and_gossip_names_wire_dtype(me: Rank
     assert ["wire_dtype" in text for text in warnings] == [True] * (me.rank == 0)
 
 
+@pytest.mark.extended
 @on_ranks(TWO_NODES)
 def test_an_argument_changes_weights_or_bytes_or_is_named_once(me: Rank) -> None:
     arguments = {
@@ -81,6 +85,7 @@ def test_a_sum_that_leaves_out_other_nodes_is_named_once(me: Rank) -> None:
         assert ["op=Sum does not sum" in text for text in warnings] == [True] * (me.rank == 0)
 
 
+@pytest.mark.extended
 @on_ranks(TWO_NODES)
 def test_a_broadcast_after_each_epoch_keeps_the_methods_state(me: Rank) -> None:
     for options in STATEFUL:
@@ -97,6 +102,7 @@ def test_a_broadcast_after_each_epoch_keeps_the_methods_state(me: Rank) -> None:
         assert torch.equal(*runs), options
 
 
+@pytest.mark.extended
 @on_ranks(TWO_NODES)
 def test_loaded_weights_are_not_moved_by_the_methods_state(me: Rank) -> None:
     for options in (*STATEFUL, {"method": "crossover", "timing": "awc"}):
@@ -114,6 +120,7 @@ def test_loaded_weights_are_not_moved_by_the_methods_state(me: Rank) -> None:
             assert torch.equal(train(me.rank, model, optimizer), vector(other)), options
 
 
+@pytest.mark.extended
 @on_ranks(TWO_NODES)
 def test_weights_that_are_pruned_after_a_dense_start_stay_zero(me: Rank) -> None:
     for options in (*STATEFUL, {"method": "pull"}):

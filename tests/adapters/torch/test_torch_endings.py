@@ -73,6 +73,7 @@ def ends(body: str, ranks: int = 2, **options: object) -> Outcome:
     return outcome
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("init", EVERYWHERE)
 def test_one_rank_that_raises_ends_the_job(init: str) -> None:
     outcome = ends(f"train(4000, 20, refuse, {init})", 3, environ=LONG_TIMEOUT)
@@ -84,6 +85,7 @@ def test_one_rank_that_raises_ends_the_job(init: str) -> None:
     assert first > outcome.err.index("Traceback")
 
 
+@pytest.mark.release
 def test_one_rank_that_raises_ends_a_job_of_horovodrun() -> None:
     outcome = ends(
         "train(4000, 20, refuse, node_size=2)",
@@ -100,6 +102,7 @@ def test_one_rank_that_raises_before_training_ends_the_job() -> None:
     assert "LookupError" in outcome.err
 
 
+@pytest.mark.release
 def test_a_program_that_continues_after_a_refused_init_ends_normally() -> None:
     program = """
 import atexit, os, time
@@ -116,6 +119,7 @@ except hvd.ConfigError:
     assert outcome.out.count("refused") == 2
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("scope", ["node", "world"])
 def test_a_rank_that_keeps_its_node_waiting_ends_the_job(scope: str) -> None:
     body = f"train(4000, 20, lambda: time.sleep(60), node_size=2, horovod_scope={scope!r})"
@@ -124,6 +128,7 @@ def test_a_rank_that_keeps_its_node_waiting_ends_the_job(scope: str) -> None:
     assert "GOSSIP_HVD_STALL_TIMEOUT" in outcome.err
 
 
+@pytest.mark.extended
 def test_a_loss_that_no_rank_of_a_node_reports_is_an_error() -> None:
     body = """
 hvd.init(node_size=2)
@@ -141,6 +146,7 @@ optimizer.step()
     assert "needs the loss: call optimizer.gossip.report_loss(loss) before backward" in outcome.err
 
 
+@pytest.mark.release
 def test_a_parameter_that_only_one_rank_has_unfrozen_is_named() -> None:
     body = """
 hvd.init(node_size=2)
@@ -160,6 +166,7 @@ for step in range(2):
     assert "parameters that require gradients (rank 3 now trains '0.weight')" in outcome.err
 
 
+@pytest.mark.extended
 def test_mpi_without_threads_is_refused() -> None:
     program = """
 import mpi4py
@@ -177,6 +184,7 @@ except hvd.ConfigError as error:
     assert (outcome.code, outcome.out.count("refused"), outcome.left) == (0, 2, ()), outcome.text
 
 
+@pytest.mark.release
 def test_a_job_without_shutdown_ends_normally() -> None:
     program = TRAIN + "train(20, node_size=1)\nprint(f'end {hvd.rank()}')"
     for launcher, ranks in (("mpirun", 3), ("horovodrun", 2), ("python", 1)):
@@ -208,6 +216,7 @@ def test_importing_the_package_loads_no_framework() -> None:
     assert not modules("import gossip_hvd") & HEAVY
 
 
+@pytest.mark.extended
 def test_importing_the_adapter_starts_no_mpi_and_no_tensorflow() -> None:
     loaded = modules("import gossip_hvd.torch as hvd\nassert not hvd.is_initialized()")
     assert {"torch", "horovod.torch"} <= loaded

@@ -26,6 +26,7 @@ def seen(request: pytest.FixtureRequest) -> dict[str, Seen]:
     }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("fault", ALL, ids=lambda fault: fault.what.replace(" ", "-"))
 def test_fault(fault: Fault, seen: dict[str, Seen]) -> None:
     if mpi_name() in fault.not_under:

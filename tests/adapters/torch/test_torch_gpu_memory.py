@@ -35,6 +35,7 @@ pytestmark = needs("torch", "2.4", "weak references to storages, and kernels for
 SMALL = Qwen(512, 64, 128, 64, tied=True, layers=1)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "lora", "weights"),
@@ -300,6 +301,7 @@ def test_run_says_what_it_adds_and_does_not_restart_a_refused_program(check, mon
     assert "as with LoRA" in capfd.readouterr().err
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.skipif(not strict_device.is_supported(), reason="this PyTorch has no Python devices")
 def test_full_gpus_skip_merge_save_and_take_a_lost_machine_back(tmp_path):

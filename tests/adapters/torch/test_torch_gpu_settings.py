@@ -13,7 +13,7 @@ from installed import needs
 from launch import HELPERS, ROOT
 from machines import Machines
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 
 @pytest.fixture

@@ -68,6 +68,7 @@ print("all are right", flush=True)
 """
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.skipif(not strict_device.is_supported(), reason="this PyTorch has no Python devices")
 def test_steps_and_collectives_on_a_device_that_horovod_cannot_use():

@@ -20,6 +20,7 @@ BEST = {
 }
 
 
+@pytest.mark.release
 def test_the_best_checkpoint_and_early_stopping_follow_one_metric(tmp_path):
     with Job("transformers", tmp_path) as job:
         common = {"arguments": BEST, "way": "callback"}
@@ -31,6 +32,7 @@ def test_the_best_checkpoint_and_early_stopping_follow_one_metric(tmp_path):
     assert said(a, "best") == said(b, "best") == [best]
 
 
+@pytest.mark.release
 def test_a_machine_without_the_best_checkpoint_gets_it_at_the_end(tmp_path):
     common = {"arguments": BEST, "scores": [3, 2, 2, 2], "resume": True}
     with Job("transformers", tmp_path) as job:
@@ -46,6 +48,7 @@ def test_a_machine_without_the_best_checkpoint_gets_it_at_the_end(tmp_path):
     assert said(a, "best")[0]["head"] == said(first[0], "evaluated")[0]["head"]
 
 
+@pytest.mark.release
 def test_batches_of_different_sizes_read_every_row_once_and_logs_cover_all_machines(tmp_path):
     with Job("transformers", tmp_path) as job:
         a, b = job.run_both({"steps": 10}, {"batch": 2, "accumulation": 2}, {"batch": 8})
@@ -61,6 +64,7 @@ def test_batches_of_different_sizes_read_every_row_once_and_logs_cover_all_machi
     assert said(a, "saved")[0] == said(b, "saved")[0] == {"step": 8, "tokens": 96}
 
 
+@pytest.mark.release
 def test_machines_with_data_of_their_own_read_all_of_it(tmp_path):
     common = {"steps": 12, "arguments": {"save_strategy": "epoch"}}
     with Job("transformers", tmp_path) as job:
@@ -73,6 +77,7 @@ def test_machines_with_data_of_their_own_read_all_of_it(tmp_path):
     assert len(steps_of(a, "saved")) > 1
 
 
+@pytest.mark.extended
 def test_the_mixin_alone_trains_one_model(tmp_path):
     with Job("transformers", tmp_path) as job:
         a, b = job.run_both({"steps": 12, "way": "mixin"})
@@ -81,6 +86,7 @@ def test_the_mixin_alone_trains_one_model(tmp_path):
     assert "has GlobalDataMixin but no GossipCallback" in a.text
 
 
+@pytest.mark.release
 def test_a_callback_that_comes_late_trains_but_replaces_no_trained_weights(tmp_path):
     common = {"steps": 9, "way": "late callback"}
     with Job("transformers", tmp_path) as job:
@@ -92,6 +98,7 @@ def test_a_callback_that_comes_late_trains_but_replaces_no_trained_weights(tmp_p
         assert steps_of(b.ends()) == [9, 10, 11]
 
 
+@pytest.mark.release
 def test_sigterm_lets_a_machine_save_and_leave(tmp_path):
     common = {"steps": 60, "pause": 0.05, "arguments": {"save_strategy": "no"}}
     with Job("transformers", tmp_path) as job:

@@ -19,6 +19,8 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.torch.core.step.predicted_step import _square, host_norms
 
+pytestmark = pytest.mark.large_model
+
 ONE_NODE, TWO_NODES, UNEVEN = Job(2, "node", 2), Job(2), Job(3, "node", 2)
 hooks = needs("torch", "2.1", "hooks that follow the accumulation")
 
@@ -94,6 +96,7 @@ def require_mean_gradients(me, model, optimizer, edit=lambda gradient: gradient)
         optimizer.step()
 
 
+@pytest.mark.extended
 @on_ranks([ONE_NODE, TWO_NODES])
 def test_a_block_that_is_used_several_times_gets_its_whole_gradient(me: Rank) -> None:
     for options in ({}, {"sparse_as_dense": True}, {"groups": 1}):
@@ -138,6 +141,7 @@ def test_a_gradient_whose_values_arrive_after_its_hook_is_awaited(me: Rank) -> N
     require_mean_gradients(me, model, wrapped(model, lr=1e-3, method="allreduce"))
 
 
+@pytest.mark.extended(except_rows="2x1-node")
 @on_ranks([ONE_NODE, TWO_NODES])
 def test_a_gradient_that_changes_for_the_first_time_is_right_or_an_error(me: Rank) -> None:
     model = Recurrent()
@@ -166,6 +170,7 @@ def test_gradients_that_are_parts_of_one_tensor_do_not_change_each_other(me: Ran
 # Replicas are equal when they first meet ---------------------------------------------------------
 
 
+@pytest.mark.extended
 @on_ranks([TWO_NODES, UNEVEN])
 def test_a_broadcast_after_the_first_step_starts_from_the_roots_own_weights(me: Rank) -> None:
     for options in (
@@ -189,6 +194,7 @@ def test_a_broadcast_after_the_first_step_starts_from_the_roots_own_weights(me: 
             optimizer.gossip.drain()
 
 
+@pytest.mark.extended
 @on_ranks([TWO_NODES])
 def test_the_first_iteration_may_have_any_number_of_reductions_and_no_step(me: Rank) -> None:
     for iteration in ("backward backward step", "backward step backward", "backward"):
@@ -221,6 +227,7 @@ def test_that_broadcast_changes_neither_equal_starts_nor_loaded_weights(me: Rank
             train(me, model, optimizer, 2)
 
 
+@pytest.mark.extended(except_rows="3x2-node")
 @on_ranks([TWO_NODES, UNEVEN])
 def test_different_starting_weights_are_named(me: Rank) -> None:
     last, began = me.rank == me.size - 1, "began training with different weights"
@@ -289,6 +296,7 @@ def test_updates_in_a_hook_are_named(me: Rank) -> None:
         train(me, model, optimizer, 4)
 
 
+@pytest.mark.extended
 @on_ranks([ONE_NODE, TWO_NODES, Job(2, "world")])
 def test_ranks_that_drift_apart_are_named_whatever_the_cause(me: Rank) -> None:
     def noise(model, optimizer, step):
@@ -350,6 +358,7 @@ def test_a_check_that_cannot_read_the_optimizer_ends_no_job(me: Rank) -> None:
 # Overlap is not lost in silence ------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @on_ranks([TWO_NODES])
 def test_a_job_that_blocks_in_most_steps_says_why(me: Rank) -> None:
     def sets_the_rate(model, optimizer, step):
@@ -379,6 +388,7 @@ def test_a_job_that_blocks_in_most_steps_says_why(me: Rank) -> None:
             train(me, model, optimizer, 30, lambda s, f=loop, m=model, o=optimizer: f(m, o, s))
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_the_norm_of_a_large_gradient_is_exact_enough_to_show_one_factor() -> None:
     torch.manual_seed(0)

@@ -6,6 +6,7 @@ import pytest
 from launch import run_cases
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_a_machine_is_lost_while_others_log():
     run_cases("job_logs_cases.py")

@@ -11,6 +11,7 @@ from launch import launch
 from gossip_hvd.torch.horovod_api.keras_transfers import are_equal
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @needs("keras", "3.5", "PyTorch as its backend")
 @pytest.mark.skipif(not strict_device.is_supported(), reason="this PyTorch has no Python devices")

@@ -67,6 +67,7 @@ def large_model(rank):
     return model
 
 
+@pytest.mark.extended
 @on_ranks([Job(2), Job(2, "world")])
 def test_a_broadcast_allocates_only_pieces(me: Rank) -> None:
     expected = large_model(1).state_dict()
@@ -81,6 +82,7 @@ def test_a_broadcast_allocates_only_pieces(me: Rank) -> None:
             assert torch.equal(tensor.float(), expected[name].float()), name
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_a_merge_allocates_only_pieces_and_hashes_a_frozen_base_once(me: Rank) -> None:
     model = large_model(me.rank)
@@ -140,6 +142,7 @@ def four_bits(seed, *, nested=True):
 needs_bitsandbytes = pytest.mark.skipif(not find_spec("bitsandbytes"), reason="no bitsandbytes")
 
 
+@pytest.mark.extended
 @needs_bitsandbytes
 @on_ranks([Job(2, "world")])
 def test_quantized_bases_of_other_weights_are_sent_or_refused(me: Rank) -> None:
@@ -150,6 +153,7 @@ def test_quantized_bases_of_other_weights_are_sent_or_refused(me: Rank) -> None:
         hvd.broadcast_parameters(four_bits(me.rank).state_dict(), 0)
 
 
+@pytest.mark.extended
 @needs_bitsandbytes
 def test_a_machine_that_returns_compares_its_quantized_base_and_gets_none():
     state = resuming.state_to_send(four_bits(0))
@@ -218,6 +222,7 @@ def test_a_checkpoint_with_the_names_of_data_parallel_is_restored(me: Rank) -> N
         hvd.barrier()
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_transfers_show_their_progress():
     outcome = launch(PROGRAMS / "large_transfers.py", 1, launcher="python", limit=120, cold=True)

@@ -1,6 +1,6 @@
 """Faults of the link between two hosts of the testbed: cut, cut and restored, very slow.
 
-These tests run only with ``GOSSIP_TESTS=links``. The testbed needs root, network namespaces and
+``make test-links`` runs these tests. The testbed needs root, network namespaces and
 iproute2.
 """
 
@@ -19,15 +19,10 @@ import pytest
 from fault import PRELUDE
 from launch import HELPERS
 
-from benchmarks.testbed import Testbed, refusal
+from benchmarks.testbed import Testbed
 
 ROOT = Path(__file__).resolve().parents[3]
-REASON = (
-    refusal()
-    if os.environ.get("GOSSIP_TESTS") == "links"
-    else "these tests take minutes and create virtual hosts; set GOSSIP_TESTS=links to run them"
-)
-pytestmark = pytest.mark.skipif(REASON is not None, reason=str(REASON))
+pytestmark = [pytest.mark.links, pytest.mark.slow]
 
 SETTINGS = {"GOSSIP_HVD_STALL_WARNING": "3", "GOSSIP_HVD_STALL_TIMEOUT": "60"}
 KEEPALIVE = {"time": 5, "intvl": 2, "probes": 3}

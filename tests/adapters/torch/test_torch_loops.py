@@ -24,6 +24,8 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.topology import Ring
 from gossip_hvd.torch.core.operations.compat import after_accumulating
 
+pytestmark = pytest.mark.large_model
+
 ON_THREE_NODES = ("loops_optimizers", "loops_autograd", "loops_modules")
 """All their loops run on three nodes, whose replicas differ, and on two nodes under AWC."""
 
@@ -81,11 +83,13 @@ NODES = [Job(2), Job(3), Job(4, "node", 2)]
 """Two nodes of one rank, three nodes, and two nodes of two ranks."""
 
 
+@pytest.mark.release
 @on_ranks(NODES)
 def test_loops_with_optimizers(me: Rank) -> None:
     check(me, "loops_optimizers")
 
 
+@pytest.mark.release
 @on_ranks(NODES)
 def test_loops_with_autograd(me: Rank) -> None:
     check(me, "loops_autograd")
@@ -152,11 +156,14 @@ def test_two_parameters_in_one_memory_are_refused_when_wrapped(me: Rank) -> None
         hvd.DistributedOptimizer(torch.optim.SGD(parameters, lr=0.1))
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x1-node")
 @on_ranks(NODES)
 def test_loops_that_change_gradients_after_backward(me: Rank) -> None:
     check(me, "loops_gradients")
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @on_ranks([Job(2), Job(2, "node", 2)])
 def test_loops_with_the_compiler(me: Rank) -> None:
@@ -165,22 +172,26 @@ def test_loops_with_the_compiler(me: Rank) -> None:
         check(me, "loops_compiler", late=True)
 
 
+@pytest.mark.release
 @on_ranks(NODES)
 def test_loops_with_all_kinds_of_modules(me: Rank) -> None:
     check(me, "loops_modules")
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_loops_that_save_and_share_models(me: Rank) -> None:
     check(me, "loops_saving")
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @on_ranks([Job(2)])
 def test_optimizers_with_an_exchange_in_flight(me: Rank) -> None:
     check(me, "loops_optimizers", late=True)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @on_ranks([Job(2)])
 def test_gradients_and_models_with_an_exchange_in_flight(me: Rank) -> None:

@@ -42,6 +42,7 @@ def test_training_continues_until_one_node_is_left(tmp_path: Path) -> None:
     assert max(numbers[0]) <= run.lost[0] <= min(numbers[1])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "options",
     [
@@ -58,6 +59,7 @@ def test_recipes_and_auto_survive_a_lost_node(options: dict[str, str]) -> None:
     assert outcome.out.splitlines() == ["2 ranks, 40 rounds"] * 2, outcome.text
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("nodes", "options"),
     [(2, {"recipe": "sparse", "compression_ratio": 20}), (3, {"method": "diloco", "period": 5})],
@@ -70,6 +72,7 @@ def test_a_node_leaves_and_returns_without_a_dense_mean(nodes: int, options: dic
     assert outcome.out == f"{nodes} nodes\n", outcome.text
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("timing", ["backward", "awc", "accurate"])
 def test_a_restarted_node_joins_with_the_state_of_the_others(timing: str, tmp_path: Path) -> None:
     """The program compares steps, rounds, learning rates and weights of all ranks."""
@@ -124,10 +127,12 @@ for step in range(4):
 """
 
 
+@pytest.mark.extended
 def test_a_sum_of_gradients_counts_the_nodes_that_are_left() -> None:
     train(["-c", SUMMING])
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("when", ["before init", "after init"])
 def test_a_job_starts_without_a_node_that_is_lost(when: str) -> None:
     outcome = train(["-c", LOST_AT_THE_START, when])
@@ -180,12 +185,14 @@ print(f"rank {links.rank} is rank {hvd.rank()} of {hvd.size()}", flush=True)
 """
 
 
+@pytest.mark.extended
 def test_two_nodes_survive_resets_together_and_the_higher_one_survives_the_other() -> None:
     outcome = train(["-c", RESET_AND_KILLED], nodes=2)
     expected = [*["2 ranks: [-24.0], 6 resets"] * 2, "rank 1 is rank 0 of 1"]
     assert outcome.out.splitlines() == expected, outcome.text
 
 
+@pytest.mark.release
 def test_samples_move_on_and_ranks_join_after_a_node_is_lost() -> None:
     """The program compares the samples and the rounds of all ranks after each epoch."""
     outcome = train([str(EPOCHS)], "--ranks", "2", limit=90.0)
@@ -193,6 +200,7 @@ def test_samples_move_on_and_ranks_join_after_a_node_is_lost() -> None:
     assert ends == [f"rank {i} of 4" for i in range(4)], outcome.text
 
 
+@pytest.mark.release
 def test_a_checkpoint_is_complete_although_a_node_is_lost_while_it_is_saved(
     tmp_path: Path,
 ) -> None:

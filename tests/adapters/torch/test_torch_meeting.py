@@ -9,7 +9,7 @@ import sys
 
 import pytest
 from launch import PROGRAMS, launch
-from machines import Machines, torchrun
+from machines import Machines, warm_python, warm_torchrun
 from repeats import soak_only
 
 pytestmark = pytest.mark.slow
@@ -21,13 +21,14 @@ def job(**options):
     return JOB, json.dumps(options)
 
 
+@pytest.mark.extended
 def test_the_first_machine_is_lost_and_returns_and_all_resume_without_a_shared_disk(tmp_path):
     program = job(recipe="sparse", compression_ratio=20, until_return=True)
     with Machines(tmp_path) as machines:
-        a = machines.start("a", sys.executable, *program)
+        a = machines.start("a", *warm_python(), *program)
         a.wait_for("waiting for 1 more of 2 machines")
         other = job(recipe="sparse", compression_ratio=20, until_return=True, seed=1)
-        b = machines.start("b", *torchrun(2), *other)
+        b = machines.start("b", *warm_torchrun(2), *other)
         b.wait_for("trains: 3 ranks")
         begins = a.lines("begins") + b.lines("begins")
         assert [line.split()[2:5:2] for line in begins] == [[f"{r}", "3"] for r in range(3)]
@@ -35,9 +36,9 @@ def test_the_first_machine_is_lost_and_returns_and_all_resume_without_a_shared_d
         a.kill()
         b.wait_for("trains: 2 ranks")
         wrong = job(recipe="sparse", compression_ratio=20, until_return=True, width=7)
-        assert "another model" in machines.start("a", sys.executable, *wrong).ends(well=False).text
+        assert "another model" in machines.start("a", *warm_python(), *wrong).ends(well=False).text
         b.wait_for("says: the running job has another model")
-        again = machines.start("a", sys.executable, *program).ends()
+        again = machines.start("a", *warm_python(), *program).ends()
         b.ends()
         (line,) = again.lines("begins: rank 0 of 3 at ")
         assert f"at step {line.split()[6]}," in again.text
@@ -46,8 +47,8 @@ def test_the_first_machine_is_lost_and_returns_and_all_resume_without_a_shared_d
         saved = int(end.split()[2].rstrip(",")) + 1
         # Each has saved its own file only, and now they have other numbers of ranks.
         program = job(recipe="sparse", compression_ratio=20, steps=saved + 2)
-        b = machines.start("b", sys.executable, *program)
-        a = machines.start("a", sys.executable, *program)
+        b = machines.start("b", *warm_python(), *program)
+        a = machines.start("a", *warm_python(), *program)
         assert all(f" at {saved} with " in one.ends().text for one in (a, b))
 
 
@@ -73,34 +74,38 @@ print("ends:", model.weight.item(), found.extra)
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("on_loss", ["continue", "abort"])
 def test_a_restore_goes_on_without_the_first_machines_disk(tmp_path, on_loss):
     with Machines(tmp_path, ON_NODE_LOSS=on_loss) as machines:
-        for one in [machines.start(name, sys.executable, "-c", LOST_DISK) for name in "ab"]:
+        for one in [machines.start(name, *warm_python(), "-c", LOST_DISK) for name in "ab"]:
             assert one.ends().lines("ends") == ["ends: 5.0 1"]
             assert "no machine has node0000.safetensors of saved/checkpoint-000000" in one.text
             refused = "no machine has node0000.safetensors. With merge=True" in one.text
             assert refused == (on_loss == "abort")
 
 
+@pytest.mark.release
 def test_without_fault_tolerance_the_bits_are_those_of_one_torchrun(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     environ = {"GOSSIP_HVD_NODE_SIZE": "1", "GLOO_SOCKET_IFNAME": "lo"}
     whole = launch(JOB, 2, job()[1], launcher="torchrun", limit=120, environ=environ)
     assert whole.code == 0, whole.text
     with Machines(tmp_path, ON_NODE_LOSS="abort") as machines:
-        both = [machines.start(name, sys.executable, *job()) for name in "ab"]
+        both = [machines.start(name, *warm_python(), *job()) for name in "ab"]
         (end,) = {line for one in both for line in one.ends().lines("ends")}
     assert end in whole.out
 
 
+@pytest.mark.release
 def test_equal_batches_are_named(tmp_path):
     with Machines(tmp_path) as machines:
-        both = [machines.start(name, *torchrun(1), *job(careless=True)) for name in "ab"]
+        both = [machines.start(name, *warm_torchrun(1), *job(careless=True)) for name in "ab"]
         said = "".join(one.ends().text for one in both)
         assert "machines 0 and 1 have computed equal gradients" in said
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("package", ["transformers", *soak_only("lightning")])
 def test_a_trainer_divides_each_epoch_among_machines_of_different_sizes(tmp_path, package):
     if not importlib.util.find_spec(package):
@@ -108,7 +113,7 @@ def test_a_trainer_divides_each_epoch_among_machines_of_different_sizes(tmp_path
     program, environ = (PROGRAMS / "meeting_trainers.py", package), {"USE_TF": "0"}
     with Machines(tmp_path) as machines:
         both = [
-            machines.start(name, *torchrun(ranks), *program, environ=environ)
+            machines.start(name, *warm_torchrun(ranks, package), *program, environ=environ)
             for name, ranks in (("a", 2), ("b", 1))
         ]
         lines = [line for one in both for line in one.ends(limit=120).lines("ends: ")]
@@ -122,18 +127,22 @@ def test_a_trainer_divides_each_epoch_among_machines_of_different_sizes(tmp_path
         assert not any("same batches" in one.text for one in both)
 
 
-@pytest.mark.parametrize("widths", soak_only((5, 6)))
-def test_another_model_at_the_start_is_named_on_both_sides(tmp_path, widths):
+@pytest.mark.release
+def test_another_model_at_the_start_is_named_on_both_sides(tmp_path):
+    widths = 5, 6
     with Machines(tmp_path) as machines:
-        both = [machines.start(f"{width}", sys.executable, *job(width=width)) for width in widths]
+        both = [machines.start(f"{width}", *warm_python(), *job(width=width)) for width in widths]
         for one in both:
             assert all(f"({width}" in one.ends(well=False).text for width in widths), one.text
 
 
+@pytest.mark.release
 def test_ddp_is_left_alone_where_no_round_overlaps_with_backward(tmp_path):
     with Machines(tmp_path, ON_NODE_LOSS="abort") as machines:
         program = PROGRAMS / "kept_ddp_checks.py"
-        both = [machines.start(name, *torchrun(n), program) for name, n in (("a", 2), ("b", 1))]
+        both = [
+            machines.start(name, *warm_torchrun(n), program) for name, n in (("a", 2), ("b", 1))
+        ]
         assert all("lacks the private name '_renamed'" in one.ends().text for one in both)
         assert not any("two libraries" in one.text for one in both)
 
@@ -158,11 +167,11 @@ dist.destroy_process_group()
 """
 
 
-@pytest.mark.parametrize("ranks", soak_only(2))
-def test_a_sharded_model_without_fault_tolerance(tmp_path, ranks):
+@pytest.mark.release
+def test_a_sharded_model_without_fault_tolerance(tmp_path):
     (tmp_path / "sharded.py").write_text(SHARDED)
     with Machines(tmp_path, ON_NODE_LOSS="abort") as machines:
-        both = [machines.start(name, *torchrun(ranks), "../sharded.py") for name in "ab"]
+        both = [machines.start(name, *warm_torchrun(2), "../sharded.py") for name in "ab"]
         ends = [line for one in both for line in one.ends().lines("ends")]
     assert ends == ends[:1] * 4
 
@@ -187,6 +196,7 @@ sys.stdout.flush()
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("on_loss", ["continue", *soak_only("abort")])
 def test_a_horovod_script_on_machines_of_different_sizes(tmp_path, on_loss):
     pytest.importorskip("horovod")
@@ -226,6 +236,7 @@ print("ends:", ddp.size(), torch.equal(*(model.weight for model in models)))
 """
 
 
+@pytest.mark.release
 def test_alone_attach_changes_nothing_and_linuxs_names_are_not_needed(tmp_path):
     with Machines(tmp_path) as machines:
         alone = machines.start("alone", sys.executable, "-c", ALONE, MEET="")

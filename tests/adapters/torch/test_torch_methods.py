@@ -20,6 +20,8 @@ from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
 
+pytestmark = pytest.mark.large_model
+
 VARIANTS = (
     {"method": "crossover"},
     {"method": "crossover", "peers": "uniform", "segments": 3},
@@ -36,6 +38,8 @@ VARIANTS = (
 )
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node")
 @on_ranks(ALL)
 def test_ranks_of_a_node_hold_the_same_bits(me: Rank) -> None:
     for options in me.in_this_scope(VARIANTS):
@@ -54,7 +58,8 @@ def test_ranks_of_a_node_hold_the_same_bits(me: Rank) -> None:
         assert len(set(rounds)) == 1, (options, rounds)
 
 
-@on_ranks([Job(1), *PAIRS, Job(3), *UNEVEN[:2], *soak_only(UNEVEN[2])])
+@pytest.mark.release(except_rows="3x1-node|4x2")
+@on_ranks([*PAIRS, Job(3), *UNEVEN[:2], *soak_only(UNEVEN[2])])
 def test_mixing_keeps_the_mean_and_contracts(me: Rank) -> None:
     for options in me.in_this_scope(VARIANTS):
         if options["method"] == "allreduce" or options.get("peers") == "unfair":
@@ -79,9 +84,11 @@ def test_mixing_keeps_the_mean_and_contracts(me: Rank) -> None:
         end = optimizer.gossip.consensus_distance()
         exact = "wire_dtype" not in options
         assert end <= start * (0.05 if exact else 0.1), (options, start, end)
-        assert (start > 0) == (len(me.nodes) > 1)
+        assert start > 0
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="4x2-node")
 @on_ranks(PAIRS)
 def test_two_nodes_reach_the_exact_mean(me: Rank) -> None:
     for segments in ("blocks", "one", 4):
@@ -107,6 +114,7 @@ def test_two_nodes_reach_the_exact_mean(me: Rank) -> None:
                 assert torch.equal(vector(model).float(), mean)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks([Job(1), *PAIRS, Job(5, "node", 3)])
 def test_training_equals_the_reference(me: Rank) -> None:
     uneven = len({len(ranks) for ranks in me.nodes}) > 1
@@ -148,6 +156,8 @@ def outcome(
     return [p.detach().clone() for p in parameters], momenta
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node")
 @on_ranks([Job(2), Job(4, "node", 2), Job(3, "node", 2)], bare=True)
 def test_allreduce_equals_horovods_own_optimizer(me: Rank) -> None:
     for dtype, close in in_turn([(torch.float32, 3e-6), (torch.float64, 1e-13)], me.size > 2):
@@ -184,10 +194,11 @@ SIMULATED = tuple(
 )
 
 
+@pytest.mark.extended(except_rows="3x1-node")
+@pytest.mark.release(except_rows="3x1-node|3x2")
 @pytest.mark.slow
 @on_ranks(
     [
-        Job(1),
         Job(2),
         Job(3),
         Job(4, "node", 2),
@@ -310,6 +321,8 @@ def test_bytes_are_counted_and_every_rank_sends_its_share(me: Rank) -> None:
     assert optimizer.gossip.bytes_sent == 64 * 64 * 4 // len(me.nodes[me.node])
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node")
 @needs("torch", "2.3", "a GradScaler for the CPU")
 @on_ranks([Job(1), *BOTH_SCOPES, Job(3, "node", 2)])
 def test_an_infinity_on_one_rank_makes_its_node_skip_the_step_and_no_rank_hangs(me: Rank) -> None:
@@ -382,6 +395,7 @@ def test_methods_are_chosen_by_argument_or_environment(me: Rank) -> None:
     assert names == ["crossover", "gossip", "allreduce"]
 
 
+@pytest.mark.extended
 @on_ranks([Job(4), Job(3)])
 def test_the_seed_decides_which_nodes_are_peers(me: Rank) -> None:
     def trained(**options: object) -> list[float]:

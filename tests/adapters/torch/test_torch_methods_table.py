@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
+import pytest
 import torch
 from installed import needs
 from rank import Rank
@@ -35,6 +36,8 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, VARIANCE, WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
+
+pytestmark = pytest.mark.large_model
 
 STEPS = 6
 BLOCKS = {f"p{i}": block for i, (_, block) in enumerate(SHAPE)}
@@ -132,6 +135,8 @@ def simulated(me: Rank, gossip: Any, row: Row, task: Quadratic, timing: str) -> 
 SITES = Job(3, sites="1;0,2")
 
 
+@pytest.mark.extended(except_rows="3x1-node]")
+@pytest.mark.release(except_rows="3x1-node]|4x2")
 @on_ranks([Job(1), Job(2), Job(2, "world"), Job(3), Job(4, "node", 2), SITES])
 def test_every_method_trains_as_in_the_simulator(me: Rank) -> None:
     nodes = len(me.nodes)
@@ -155,6 +160,7 @@ def test_every_method_trains_as_in_the_simulator(me: Rank) -> None:
                 )
 
 
+@pytest.mark.extended
 @on_ranks([Job(2), Job(2, "world")])
 def test_decentralized_is_allreduce_at_first_and_then_stays_near_it(me: Rank) -> None:
     def path(dtype: torch.dtype = torch.float32, **options: str) -> Any:
@@ -177,6 +183,7 @@ def test_decentralized_is_allreduce_at_first_and_then_stays_near_it(me: Rank) ->
     np.testing.assert_allclose(path(torch.bfloat16, recipe="decentralized"), exact, rtol=0.1)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @needs("torch", "2.3", "a GradScaler for the CPU")
 @on_ranks([Job(2), Job(2, "world"), Job(4, "node", 2)])
 def test_accurate_sums_and_skips_an_overflow_as_allreduce_does(me: Rank) -> None:

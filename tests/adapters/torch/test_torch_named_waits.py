@@ -144,6 +144,7 @@ def seen(request: pytest.FixtureRequest) -> dict[str, Outcome]:
         return dict(zip(wanted, pool.map(run, wanted), strict=True))
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", CASES)
 def test_a_named_operation_that_lacks_a_rank(name: str, seen: dict[str, Outcome]) -> None:
     outcome, case = seen[name], CASES[name]

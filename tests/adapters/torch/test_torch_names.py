@@ -86,6 +86,7 @@ def rows(rank: int, dtype: torch.dtype = torch.float32, first: int = 3) -> torch
     return torch.from_numpy(random.integers(0, 4, (first, 2))).to(dtype)
 
 
+@pytest.mark.release(except_rows="4x2-node")
 @on_ranks(MANY)
 def test_allreduce_in_all_its_forms(me: Rank) -> None:
     every = torch.stack([rows(rank, torch.float64) for rank in range(me.size)])
@@ -115,6 +116,7 @@ def test_allreduce_in_all_its_forms(me: Rank) -> None:
                 assert torch.equal(result, values.to(dtype)), (dtype, op)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(MANY)
 def test_allgather_puts_rows_of_uneven_numbers_together(me: Rank) -> None:
     counts = [2 * rank % 3 for rank in range(me.size)]
@@ -167,6 +169,7 @@ def test_reducescatter_gives_every_rank_its_rows(me: Rank) -> None:
     torch.testing.assert_close(mean, every.mean(0)[mine])
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(MANY)
 def test_broadcast_in_all_its_forms(me: Rank) -> None:
     for root in {0, me.size - 1}:

@@ -25,6 +25,8 @@ from gossip_hvd.errors import OperationError
 from gossip_hvd.job import session
 from gossip_hvd.job.environment import FILES
 
+pytestmark = pytest.mark.large_model
+
 MANY = [Job(1), Job(1, "world"), Job(2), Job(4, "node", 2), Job(4, "world", 2)]
 FOUR = [Job(4, "node", 2), Job(4, "node", 1)]
 
@@ -132,6 +134,8 @@ def uneven(me: Rank, **options: Any) -> tuple[torch.Tensor, int, int]:
     return model.weight.detach().clone(), last, optimizer.gossip.round
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node")
 @on_ranks(
     [
         Job(2),

@@ -15,6 +15,8 @@ from ranks import Job, on_ranks
 
 import gossip_hvd.torch as hvd
 
+pytestmark = pytest.mark.large_model
+
 NEVER, DECIDES = "were never made one model", "depends on the number of nodes"
 
 UNCHANGED = """
@@ -124,6 +126,7 @@ QUIET: tuple[Callable[[Rank], None], ...] = (
 WARNED: tuple[Callable[[Rank], None], ...] = (dropped, the_second)
 
 
+@pytest.mark.extended(except_rows="2x1-node")
 @on_ranks([Job(2), Job(2, "node", 2)], bare=True)
 def test_rank_0_says_once_that_replicas_were_never_merged(me: Rank) -> None:
     for program in (*QUIET, *WARNED):
@@ -172,6 +175,7 @@ def test_the_first_line_says_if_overlap_changes_the_recipes_bits(me: Rank) -> No
         assert all(says in line and ("bits" in line) == bool(says) for line in first)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_who_changed_nothing_but_the_import_reads_three_lines() -> None:
     done = launch(UNCHANGED, 2, environ={"GOSSIP_HVD_NODE_SIZE": "1"})
@@ -180,6 +184,7 @@ def test_who_changed_nothing_but_the_import_reads_three_lines() -> None:
         assert done.err.count(sentence) == 1, done.text
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.parametrize("level", ["", "warning"])
 def test_the_first_line_names_a_fallback_also_if_a_method_is_chosen(level) -> None:

@@ -20,6 +20,8 @@ from gossip_hvd.analysis.report.pairs import pairs
 from gossip_hvd.analysis.report.run import Run, read_run
 from gossip_hvd.observe.observation import Observation
 
+pytestmark = [pytest.mark.large_model, pytest.mark.slow_link]
+
 STEPS = 6
 
 

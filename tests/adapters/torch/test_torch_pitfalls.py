@@ -21,6 +21,8 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.torch.core.model import averaging
 from gossip_hvd.torch.core.step import parameters
 
+pytestmark = pytest.mark.large_model
+
 JOBS = [Job(2), Job(3, "node", 2)]
 
 
@@ -55,6 +57,7 @@ def count(lines: list[tuple[str, str]], text: str) -> int:
 # The mean of two valid values --------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @on_ranks(JOBS)
 def test_rows_keep_their_length_after_every_kind_of_mixing(me: Rank) -> None:
     for options in ({}, {"timing": "awc"}, {"method": "allreduce"}):
@@ -136,6 +139,7 @@ def test_different_pruning_masks_are_not_averaged(me: Rank) -> None:
     assert model[1].bias.eq(0.5).all()
 
 
+@pytest.mark.extended
 @on_ranks(JOBS)
 def test_a_bias_of_minus_infinity_stays_on_every_wire(me: Rank) -> None:
     for timing in ("atc", "awc"):
@@ -244,6 +248,7 @@ def test_an_optimizer_needs_no_learning_rate_unless_the_method_does(me: Rank) ->
         train(model, optimizer)
 
 
+@pytest.mark.extended
 @on_ranks(JOBS)
 def test_an_optimizer_rests_while_all_its_parameters_are_frozen(me: Rank) -> None:
     methods = ({"method": name} for name in ("sgp", "slowmo", "allreduce"))

@@ -18,6 +18,8 @@ from ranks import BOTH_SCOPES, Job, on_ranks
 import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.options import EngineOptions
 
+pytestmark = pytest.mark.large_model
+
 TIMINGS: tuple[dict[str, Any], ...] = ({}, {"timing": "awc"})
 TWO_NODES = [Job(2), *BOTH_SCOPES]
 
@@ -44,6 +46,7 @@ def trained(
     return vector(model)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.skipif(is_exactly("torch", "2.1"), reason="it cannot compile SGD with momentum")
 @on_ranks([Job(2)])
@@ -62,6 +65,7 @@ def test_compiled_models_and_steps_train_as_plain_ones(me: Rank) -> None:
             assert optimizer.gossip.round == 3
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @needs("torch", "2.1", "multi_avg_fn")
 @on_ranks(TWO_NODES)
 def test_a_moving_average_of_weights_follows_the_mixed_ones(me: Rank) -> None:
@@ -81,6 +85,7 @@ def test_a_moving_average_of_weights_follows_the_mixed_ones(me: Rank) -> None:
     assert not torch.equal(vector(ema.module), vector(model))
 
 
+@pytest.mark.extended
 @on_ranks(TWO_NODES)
 def test_evaluation_in_the_middle_changes_nothing(me: Rank) -> None:
     for options in TIMINGS:
@@ -129,6 +134,7 @@ class Growing(torch.nn.Module):
         return self.head(self.body(x))
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks([Job(1), *TWO_NODES])
 def test_parameters_added_later_are_trained_by_all(me: Rank) -> None:
     def make(model: torch.nn.Module) -> torch.optim.Optimizer:
@@ -158,6 +164,7 @@ def test_parameters_added_later_are_trained_by_all(me: Rank) -> None:
     }
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @needs("torch", "2.1", "assign=True")
 @on_ranks(TWO_NODES)
 def test_a_loaded_state_is_used_also_if_it_is_assigned(me: Rank) -> None:
@@ -204,6 +211,7 @@ def test_none_means_the_default_of_an_option(me: Rank) -> None:
     assert optimizer.gossip.options == wrapped(mlp()).gossip.options
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 def test_ranks_that_end_early_leave_horovod_to_the_others() -> None:
     program = """

@@ -22,6 +22,7 @@ from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.transport.estimator import LinkEstimator
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_an_int4_step_of_161_tensors_makes_at_most_5000_calls(rank: Rank) -> None:
     def fast_link(self, *_, **__):  # On a busy machine it would seem slow, and get small messages.

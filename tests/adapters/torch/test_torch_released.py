@@ -17,10 +17,35 @@ from gossip_hvd.checkpoint.merge import log
 from gossip_hvd.engine.state_v1 import holds_momentum
 
 
+@on_ranks([Job(2)])
+def test_checkpoints_of_the_first_and_the_last_release_keep_their_meaning(me: Rank) -> None:
+    check_next_steps(me, [RELEASES[0], RELEASES[-1]])
+
+
+@pytest.mark.extended
 @pytest.mark.slow
 @on_ranks([Job(2)])
-def test_checkpoints_of_every_release_keep_their_meaning(me: Rank) -> None:
-    for release in RELEASES:
+def test_checkpoints_of_the_other_releases_keep_their_meaning(me: Rank) -> None:
+    check_next_steps(me, RELEASES[1:-1])
+
+
+@on_ranks([Job(3)])
+def test_three_nodes_go_on_from_the_mean_of_a_released_checkpoint(me: Rank) -> None:
+    from safetensors.torch import load_file
+
+    run = Training("slowmo")
+    with stored_by(RELEASES[-1]) as folder:
+        case = folder / "torch/slowmo"
+        found = hvd.restore(case, model=run.model, optimizer=run.optimizer, merge=True)
+        first, second = map(load_file, found.path.glob("node*"))
+    for name, weights in run.model.state_dict().items():
+        mean = (first[f"model//{name}"] + second[f"model//{name}"]) / 2
+        torch.testing.assert_close(weights, mean)
+    assert run.optimizer.gossip.round == 3
+
+
+def check_next_steps(me: Rank, releases) -> None:
+    for release in releases:
         with stored_by(release) as folder:
             for case in sorted((folder / "torch").iterdir()):
                 run = Training(case.name)
@@ -32,6 +57,7 @@ def test_checkpoints_of_every_release_keep_their_meaning(me: Rank) -> None:
                 assert max(me.gather(error)) < 1e-6, (release, case.name, error)
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_a_merge_says_if_the_momentum_had_another_meaning(me: Rank) -> None:
     for release in RELEASES:
@@ -55,6 +81,7 @@ def test_a_narrow_wire_goes_on_with_its_old_cells_also_after_the_next_save(me: R
         assert max(cell.nbytes for cell in cells) == gossip.options.chunk_bytes
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_the_momentum_stays_where_its_release_kept_it_also_after_the_next_save(me: Rank) -> None:
     for release in RELEASES:

@@ -58,6 +58,7 @@ def verdicts(tmp_path_factory: pytest.TempPathFactory) -> Verdicts:
     return found
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("shape", "case"),
     [(shape, case) for shape, (_, size) in SHAPES.items() for case in cases_of(size)],
@@ -69,6 +70,7 @@ def test_a_killed_job_resumes_bit_by_bit(shape: str, case: Any, verdicts: Verdic
         assert verdicts[shape, phase, str(case)] == [""] * ranks
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("case", MERGED)
 def test_a_job_of_another_shape_starts_from_the_mean(case: str, verdicts: Verdicts) -> None:
     assert verdicts["3 nodes of 1", "merge", case] == [""] * 4

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 COMMAND = sys.executable, PROGRAMS / "returning_horovod.py"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("lost", ["b", *soak_only("a")])
 def test_a_machine_returns_with_its_numbers_and_the_end_is_checked(lost, tmp_path):
     roles = {name: "dies" if name == lost else "stays" for name in "ab"}

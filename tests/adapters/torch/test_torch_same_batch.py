@@ -9,15 +9,18 @@ from launch import run_cases
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 @needs("transformers", "5.0", "the optimizer and the token counts of the cases")
 def test_hugging_faces_trainer():
     run_cases("same_batch_transformers.py", limit=300)
 
 
+@pytest.mark.release
 @needs("lightning", "2.2", "the logger of the cases")
 def test_lightning():
     run_cases("same_batch_lightning.py", hidden="transformers", limit=300)
 
 
+@pytest.mark.extended
 def test_a_loop_of_ones_own():
     run_cases("same_batch_loop.py", limit=300)

@@ -24,6 +24,8 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.torch.core.groups.mesh import BACKENDS
 
+pytestmark = pytest.mark.large_model
+
 if has("torch", "2.6"):
     from torch.distributed import checkpoint as dcp
     from torch.distributed import fsdp
@@ -143,6 +145,7 @@ def compare(me, shard, backward=None, atol=2e-6, more=0.03, **options):
     return sharded
 
 
+@pytest.mark.release
 @fsdp2
 @on_ranks(NODES)
 def test_methods_give_the_weights_and_bytes_of_the_unsharded_run(me: Rank):
@@ -156,6 +159,7 @@ def test_methods_give_the_weights_and_bytes_of_the_unsharded_run(me: Rank):
     compare(me, partly, method="decentlam")
 
 
+@pytest.mark.extended
 @fsdp2
 @on_ranks(NODES)
 def test_shards_are_sent_during_backward(me: Rank):
@@ -169,6 +173,7 @@ def test_shards_are_sent_during_backward(me: Rank):
         assert part == 1 if "method" in options else 0 < part <= 0.7, part
 
 
+@pytest.mark.release
 @fsdp2
 @on_ranks(NODES)
 def test_quantized_wires(me: Rank):
@@ -181,6 +186,7 @@ def test_quantized_wires(me: Rank):
     compare(me, fully, wire_dtype="bfloat16", atol=2e-2)
 
 
+@pytest.mark.extended
 @fsdp2
 @on_ranks(NODES)
 def test_tensor_parallelism(me: Rank):
@@ -188,6 +194,7 @@ def test_tensor_parallelism(me: Rank):
     compare(me, tensor_parallel, reader=me.node, method="allreduce")
 
 
+@pytest.mark.release
 @fsdp2
 @on_ranks(NODES)
 def test_accumulation_clipping_recomputation_and_mixed_precision(me: Rank):
@@ -234,6 +241,7 @@ def test_accumulation_clipping_recomputation_and_mixed_precision(me: Rank):
     torch.testing.assert_close(backward, Run(unsharded).train().weights(), rtol=0, atol=0.02)
 
 
+@pytest.mark.release
 @fsdp2
 @on_ranks(NODES)
 def test_the_gpu_path_auto_tuning_and_a_rank_without_any_weights(me: Rank):
@@ -257,6 +265,7 @@ def test_the_gpu_path_auto_tuning_and_a_rank_without_any_weights(me: Rank):
         assert optimizer.gossip.consensus_distance() == 0
 
 
+@pytest.mark.extended
 @fsdp2
 @on_ranks(NODES)
 def test_averages_broadcasts_and_distances(me: Rank):
@@ -303,6 +312,7 @@ def a_folder(me):
         shutil.rmtree(folder)
 
 
+@pytest.mark.extended
 @fsdp2
 @on_ranks(NODES)
 def test_checkpoints(me: Rank):
@@ -333,6 +343,7 @@ def test_checkpoints(me: Rank):
         assert torch.equal(whole(state.values()), run.weights())
 
 
+@pytest.mark.extended
 @fsdp2
 @on_ranks(NODES)
 def test_loading_evaluating_and_saving_as_fsdp_scripts_do(me: Rank):
@@ -361,6 +372,7 @@ def test_loading_evaluating_and_saving_as_fsdp_scripts_do(me: Rank):
             hvd.DistributedOptimizer(SGD(Net().parameters()), late.model.named_parameters())
 
 
+@pytest.mark.extended
 @fsdp2
 @on_ranks(NODES, bare=True)
 def test_unmerged_shards_are_named_in_any_process_group(me: Rank):
@@ -414,6 +426,7 @@ def test_refusals_name_the_way_out(me: Rank):
         Run(fully)
 
 
+@pytest.mark.extended
 @fsdp2
 @on_ranks(NODES)
 def test_the_programs_own_process_group(me: Rank):
@@ -440,6 +453,7 @@ def test_a_mesh_of_gpus_can_reduce_offloaded_shards():
     assert backends.get_device_backend_map() == {"cpu": "gloo", "cuda": "nccl"}
 
 
+@pytest.mark.extended
 @fsdp2
 @on_ranks(NODES)
 def test_a_mesh_with_a_backend_for_each_device(me: Rank):

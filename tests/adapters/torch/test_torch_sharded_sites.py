@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
 import torch
 from rank import Rank
 from ranks import Job, on_ranks
 from test_torch_sharded import ADAM, Run, a_folder, compare, fsdp2, fully, partly, tensor_parallel
 
 import gossip_hvd.torch as hvd
+
+pytestmark = [pytest.mark.large_model, pytest.mark.release]
 
 SITES = Job(6, "node", 2, sites="0,1,4,5;2,3")
 """Sites of two machines and of one."""

@@ -21,6 +21,7 @@ def shard(rank: int, width: int = 3) -> tuple[torch.Tensor, torch.Tensor]:
     return numbers.to(torch.float32)[:, None].repeat(1, width), numbers
 
 
+@pytest.mark.extended(except_rows="3x1-node")
 @on_ranks([*ALONE, Job(2), Job(3), *BOTH_SCOPES])
 def test_after_p_epochs_every_rank_has_seen_every_sample(me: Rank) -> None:
     # MPI sends 200,000 pixels in several parts, so these transfers take longer.
@@ -46,6 +47,8 @@ def test_after_p_epochs_every_rank_has_seen_every_sample(me: Rank) -> None:
         assert sorted(seen) == list(range(SAMPLES * me.size))
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="4x2-node")
 @on_ranks([Job(4), *BOTH_SCOPES])
 def test_samples_and_gossip_are_exchanged_separately(me: Rank) -> None:
     """The result equals that of the same batches from a list, without an exchange of samples."""

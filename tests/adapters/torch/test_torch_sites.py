@@ -22,6 +22,8 @@ from gossip_hvd.job import session
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.transport import EAGER, uplinks
 
+pytestmark = pytest.mark.large_model
+
 SITES = [Job(3, sites="1;2,0"), Job(3, "world", sites="1;2,0")]
 
 
@@ -92,6 +94,7 @@ def target(rank):
     return torch.randn(SIZE, generator=torch.Generator().manual_seed(rank))
 
 
+@pytest.mark.extended
 @on_ranks(SITES[:1])
 def test_recipes_equal_the_simulator_and_a_site_sends_one_copy(me: Rank) -> None:
     cluster = session.current().cluster
@@ -146,6 +149,7 @@ def test_with_adam_and_with_sums_every_rank_counts_equally(me: Rank) -> None:
             assert model.weight.item() == pytest.approx(expected, rel=1e-5), (method, op)
 
 
+@pytest.mark.extended(except_rows="4x1-node")
 @on_ranks([Job(4, sites="3;0,2;1"), SITES[1]])
 def test_broadcasts_and_means_pass_through_the_sites(me: Rank) -> None:
     every = torch.stack([target(rank) for rank in range(me.size)])
@@ -179,6 +183,7 @@ def disks(me):
         shutil.rmtree(folder)
 
 
+@pytest.mark.extended
 @on_ranks(SITES[:1])
 def test_a_job_resumes_from_disks_that_no_machines_share(me: Rank) -> None:
     with disks(me) as folders:

@@ -40,6 +40,7 @@ def train_for_a_minute(me: Rank, compute: list[float], step: float, batch_size: 
     return optimizer
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_a_slow_machine_is_named_with_what_to_type(me: Rank) -> None:
     slower = "slower than its fastest machine alone: it computes 0.67 times", "waits for machine 1"
@@ -55,6 +56,7 @@ def test_a_slow_machine_is_named_with_what_to_type(me: Rank) -> None:
         train_for_a_minute(me, [6, 1], 6, 1, method="allreduce")
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_a_slow_link_is_named_with_what_would_pay(me: Rank) -> None:
     slower = "the link makes the job slower than its fastest machine alone: it computes 0.36 times"

@@ -67,6 +67,8 @@ class Run:
         return self.optimizer.gossip.bytes_sent
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x1-node")
 @on_ranks(JOBS)
 def test_it_learns_in_few_bytes_and_merges_without_any(me: Rank) -> None:
     run = Run(me, seed=me.rank)
@@ -83,6 +85,7 @@ def test_it_learns_in_few_bytes_and_merges_without_any(me: Rank) -> None:
         assert 200 < allreduce / sum(me.gather(sent)) < 260
 
 
+@pytest.mark.extended
 @on_ranks(JOBS[:3])
 def test_a_resume_is_exact(me: Rank) -> None:
     run = Run(me, compression_ratio=100).train(range(4))
@@ -95,6 +98,7 @@ def test_a_resume_is_exact(me: Rank) -> None:
     assert torch.equal(run.weights(), again.weights())
 
 
+@pytest.mark.extended(except_rows="3x1-node")
 @on_ranks(JOBS[:2])
 def test_all_ranks_choose_one_ratio_and_may_ask_for_the_exact_mean(me: Rank) -> None:
     run = Run(me, compression_ratio="auto").train(range(10))
@@ -105,6 +109,7 @@ def test_all_ranks_choose_one_ratio_and_may_ask_for_the_exact_mean(me: Rank) -> 
     torch.testing.assert_close(run.weights(), mean)
 
 
+@pytest.mark.extended(except_rows="3x1-node")
 @on_ranks(JOBS[1:3])
 def test_skipped_steps_and_different_starts_leave_one_shared_model(me: Rank) -> None:
     run = Run(me, seed=me.node)
@@ -146,6 +151,7 @@ class Noisy:
         hvd.average_parameters(self.model)
 
 
+@pytest.mark.extended
 @on_ranks(JOBS[:3])
 def test_merges_and_closures_do_not_change_training(me: Rank) -> None:
     with warned(me):
@@ -195,6 +201,8 @@ def test_weights_that_are_loaded_after_a_failed_step_are_no_move_of_the_optimize
     assert (run.weight - 5).abs().max() < 0.1
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="2x1-node")
 @on_ranks(JOBS[:1] + JOBS[2:3])
 def test_a_merged_model_that_breaks_what_the_replicas_keep_is_named(me: Rank) -> None:
     def clamp(run: Noisy) -> None:
@@ -220,6 +228,7 @@ def test_a_merged_model_that_breaks_what_the_replicas_keep_is_named(me: Rank) ->
         run.train(range(30)).merge()
 
 
+@pytest.mark.extended
 @on_ranks(JOBS[:1])
 def test_nodes_with_data_of_their_own_are_named(me: Rank) -> None:
     torch.manual_seed(0)
@@ -249,6 +258,7 @@ def test_the_report_reads_an_observed_run(me: Rank) -> None:
         assert [*report.time_charts, *report.segment_charts, *report.pair_charts]
 
 
+@pytest.mark.extended
 @fsdp2
 @on_ranks(NODES)
 def test_sharded_nodes_learn_one_model(me: Rank) -> None:

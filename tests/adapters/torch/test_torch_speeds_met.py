@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import json
-import sys
 
 import pytest
 from launch import ROOT
-from machines import Machines
+from machines import Machines, warm_python
 
 pytestmark = pytest.mark.slow
 PROGRAM = ROOT / "tests" / "programs" / "speeds_job.py"
@@ -18,17 +17,18 @@ def steps_of(machine) -> dict[int, tuple[list[int], float]]:
     return {step: (rows, weight) for step, rows, weight in lines}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("front", ["sampler", "loader"])
 def test_a_slow_machine_that_returns_takes_up_its_share_of_the_epoch(tmp_path, front) -> None:
     declared = {"SPEED": "1/3"} if front == "sampler" else {}
     with Machines(tmp_path) as machines:
-        fast = machines.start("fast", sys.executable, PROGRAM, front)
+        fast = machines.start("fast", *warm_python(), PROGRAM, front)
         fast.wait_for("wait")  # The first to arrive has rank 0.
-        slow = machines.start("slow", sys.executable, PROGRAM, front, **declared)
+        slow = machines.start("slow", *warm_python(), PROGRAM, front, **declared)
         slow.wait_for("step [22,")
         slow.kill()
         fast.wait_for("alone")
-        back = machines.start("slow", sys.executable, PROGRAM, front, **declared)
+        back = machines.start("slow", *warm_python(), PROGRAM, front, **declared)
         assert fast.ends().lines("ends") == back.ends().lines("ends") != []
     ours, theirs = steps_of(fast), steps_of(back)
     first = min(theirs)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from one_job_machines import Job, assert_one_model, rows_of, said, steps_of
 
+pytestmark = pytest.mark.release
+
 ALL_ROWS = list(range(96))
 
 

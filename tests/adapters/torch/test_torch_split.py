@@ -59,6 +59,7 @@ def mean(me: Rank, step: int) -> np.ndarray:
     return np.mean([flat(gradients(node, step)) for node in range(len(me.nodes))], axis=0)
 
 
+@pytest.mark.extended(except_rows="2x1-node")
 @on_ranks(JOBS)
 def test_a_job_that_is_saved_and_resumed_has_the_bits_of_the_simulation(me: Rank) -> None:
     for progress in ("thread", "hooks"):

@@ -8,6 +8,7 @@ from steady import steady
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 def test_nothing_grows() -> None:
     outcome = steady(300, 8)
     assert (outcome.code, outcome.left) == (0, ()), outcome.text

@@ -30,6 +30,8 @@ from gossip_hvd.transport.estimator import LinkEstimator
 from gossip_hvd.transport.exchange import Exchange
 from gossip_hvd.transport.recorder import Recorder
 
+pytestmark = pytest.mark.large_model
+
 PACKAGE = os.path.dirname(gossip_hvd.__file__)
 
 
@@ -70,6 +72,7 @@ def step(model, optimizer):
     return is_predicted
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_a_step_of_161_tensors_makes_at_most_6000_calls(rank: Rank) -> None:
     def fast_link(self, *_, **__):  # On a busy machine it would seem slow, and get small messages.
@@ -94,6 +97,7 @@ def test_a_step_of_161_tensors_makes_at_most_6000_calls(rank: Rank) -> None:
     assert 2000 < statistics.quantiles(counts)[0] <= 6000, counts
 
 
+@pytest.mark.extended
 @on_ranks([Job(4, "node", 2)])
 def test_a_rank_looks_up_only_the_tensors_of_its_shard(rank: Rank) -> None:
     model = ThinResNet(3).eval()
@@ -128,6 +132,7 @@ def test_the_benchmarks_bare_prediction_has_the_bits_of_the_default(rank: Rank) 
     assert all(map(torch.equal, ours.parameters(), bare.parameters()))
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_a_model_of_one_bucket_is_not_predicted(rank: Rank) -> None:
     with mock.patch.object(backward, "MIN_PREDICTED", MIN_BUCKET):
@@ -173,6 +178,7 @@ def test_most_of_half_a_megabyte_leaves_before_backward_ends(rank: Rank) -> None
     assert unsent[-1] == 2
 
 
+@pytest.mark.release
 @on_ranks([Job(2), Job(3, "node", 2), Job(4)])
 def test_buckets_change_no_bit_and_span_segments_with_equal_peers(rank: Rank) -> None:
     def train(**options):
@@ -235,6 +241,7 @@ def test_a_small_late_gradient_that_holds_back_its_bucket_is_reported(rank: Rank
             optimizer.step()
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_a_hook_may_offload_gradients_that_have_yet_to_be_predicted(rank: Rank) -> None:
     def train(timing):
@@ -290,6 +297,7 @@ def reset_one_state(model, optimizer):
     del optimizer.state[model.head.bias]  # From now on its count of steps differs.
 
 
+@pytest.mark.release
 @on_ranks([Job(2), Job(3, "node", 2)])
 def test_tensors_are_checked_once_and_again_when_they_are_replaced(rank: Rank) -> None:
     found = []

@@ -6,6 +6,8 @@ import pytest
 from gpu import strict_cases, strict_device
 from launch import launch
 
+pytestmark = pytest.mark.release
+
 
 @pytest.mark.slow
 @pytest.mark.skipif(not strict_device.is_supported(), reason="this PyTorch has no Python devices")

@@ -19,6 +19,8 @@ from repeats import in_turn
 import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.registry import running
 
+pytestmark = pytest.mark.large_model
+
 JOBS = [*BOTH_SCOPES, Job(3, "node", 2), Job(3, "world", 2)]
 OPTIONS: tuple[dict[str, Any], ...] = (
     {},
@@ -63,6 +65,8 @@ def check_succession(me: Rank, old: str, options: dict[str, Any]) -> None:
         assert_nodes_equal(me, model)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node")
 @on_ranks(JOBS)
 def test_a_second_optimizer_trains_as_if_it_were_the_first(me: Rank) -> None:
     for turn, options in enumerate(OPTIONS, JOBS.index(me.job)):
@@ -93,6 +97,7 @@ def test_an_optimizer_that_is_dropped_is_deleted_at_once(me: Rank) -> None:
             assert torch.equal(mine.grad, plain_one.grad)
 
 
+@pytest.mark.extended(except_rows="3x2-node")
 @on_ranks([Job(3, "node", 2), Job(3, "world", 2)])
 def test_join_leaves_out_a_model_that_only_one_rank_still_has(me: Rank) -> None:
     for method in ("crossover", "allreduce"):
@@ -106,11 +111,13 @@ def test_join_leaves_out_a_model_that_only_one_rank_still_has(me: Rank) -> None:
         assert_nodes_equal(me, model)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 def test_machines_collect_a_dropped_model_at_different_times() -> None:
     run_cases("dropped_models.py")
 
 
+@pytest.mark.extended(except_rows="3x2-node")
 @on_ranks([Job(3, "node", 2), *BOTH_SCOPES])
 def test_an_optimizer_keeps_the_parameters_that_the_next_one_does_not_take(me: Rank) -> None:
     model = mlp()
@@ -143,6 +150,8 @@ def test_a_parameter_that_is_put_directly_into_a_group_is_refused(me: Rank) -> N
         steps(me, model, optimizer, 3, 1)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node")
 @on_ranks(JOBS)
 def test_parameters_that_are_added_leave_their_optimizer(me: Rank) -> None:
     for options in OPTIONS[:3]:
@@ -205,6 +214,7 @@ class Tied(torch.nn.Module):
         return self.last(torch.tanh(self.other(torch.tanh(self.one(x)))))
 
 
+@pytest.mark.extended
 @on_ranks([Job(1), *BOTH_SCOPES, Job(3, "node", 2)])
 def test_a_parameter_with_two_names_is_reduced_and_sent_once(me: Rank) -> None:
     for options in OPTIONS:
@@ -249,6 +259,7 @@ def searches(me: Rank, **options: Any) -> None:
     assert_nodes_equal(me, model)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks([*BOTH_SCOPES, Job(2), *ONE_NODE, Job(1)])
 def test_lbfgs_is_refused_where_its_evaluations_would_gossip(me: Rank) -> None:
     fine: list[dict[str, Any]] = [{"method": "none"}]

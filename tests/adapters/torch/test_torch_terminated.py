@@ -22,6 +22,8 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.failures import output
 from gossip_hvd.job import session
 
+pytestmark = pytest.mark.large_model
+
 ITERATIONS = 6
 SCALES = hasattr(torch.amp, "GradScaler")
 """Before PyTorch 2.3 there is no loss scaler for the CPU."""
@@ -248,6 +250,7 @@ def shared_folder(me):
     shutil.rmtree(folder, ignore_errors=True)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @on_ranks([Job(2), Job(3, "node", 2)], bare=True)
 def test_loops_stop_between_iterations_and_resume_to_the_bit(me: Rank) -> None:
@@ -262,6 +265,7 @@ def test_loops_stop_between_iterations_and_resume_to_the_bit(me: Rank) -> None:
                 assert_resumes(me, loop, options, folder)
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @on_ranks([Job(2)], bare=True)
 def test_a_real_signal_during_a_forward_pass(me: Rank) -> None:
@@ -317,6 +321,7 @@ def one_or_the_other(p):
         p.optimizers[name].step()
 
 
+@pytest.mark.extended
 @pytest.mark.slow
 @on_ranks([Job(2)], bare=True)
 def test_a_loop_without_clear_iterations_still_saves_and_is_warned(me: Rank) -> None:

@@ -25,6 +25,7 @@ def cases_of(group):
     return [case for case in CASES if any(word in case for word in GROUPS[group])]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("group", GROUPS)
 def test_scripts_on_forked_machines(group):
     assert sorted(case for one in GROUPS for case in cases_of(one)) == sorted(CASES)

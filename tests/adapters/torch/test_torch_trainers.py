@@ -12,6 +12,7 @@ from nodes import train
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("scope", "ranks", "node_size"), [("node", 4, 2), ("world", 2, 1)])
 @pytest.mark.parametrize("package", ["lightning", "accelerate"])
 def test_the_real_package_trains(package: str, scope: str, ranks: int, node_size: int) -> None:
@@ -29,6 +30,7 @@ def test_the_real_package_trains(package: str, scope: str, ranks: int, node_size
     assert "all passed" in done.out
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("package", ["lightning.pytorch", "pytorch_lightning"])
 def test_lightnings_guides(package: str) -> None:
     if importlib.util.find_spec(package.partition(".")[0]) is None:
@@ -42,6 +44,7 @@ def test_lightnings_guides(package: str) -> None:
     assert "all passed" in done.out
 
 
+@pytest.mark.release
 def test_accelerates_guides() -> None:
     if importlib.util.find_spec("accelerate") is None:
         pytest.skip("accelerate is not installed")
@@ -50,6 +53,7 @@ def test_accelerates_guides() -> None:
     assert "all passed" in done.out
 
 
+@pytest.mark.release
 def test_hugging_faces_trainer(tmp_path: Path) -> None:
     if importlib.util.find_spec("transformers") is None:
         pytest.skip("transformers is not installed")
@@ -61,6 +65,7 @@ def test_hugging_faces_trainer(tmp_path: Path) -> None:
     assert done.out.count("all passed") == 2
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("launcher", ["torchrun", "mpirun"])
 def test_callbacks_give_what_ddp_gives(launcher: str, tmp_path: Path) -> None:
     if not all(map(importlib.util.find_spec, ("transformers", "lightning"))):
@@ -98,6 +103,7 @@ accelerator.on_main_process(print)("ranks", utils.gather_object([accelerator.pro
 """
 
 
+@pytest.mark.release
 def test_accelerate_follows_a_job_that_loses_a_node() -> None:
     if importlib.util.find_spec("accelerate") is None:
         pytest.skip("accelerate is not installed")
@@ -201,6 +207,7 @@ print("all passed")
 """
 
 
+@pytest.mark.release
 def test_lightning_resumes_a_sharded_model(tmp_path: Path) -> None:
     pytest.importorskip("torch", minversion="2.6")
     if importlib.util.find_spec("lightning") is None:
@@ -210,6 +217,7 @@ def test_lightning_resumes_a_sharded_model(tmp_path: Path) -> None:
     assert done.out.count("all passed") == 2
 
 
+@pytest.mark.extended
 def test_lightnings_sync_batchnorm_uses_the_ranks_of_a_node() -> None:
     if importlib.util.find_spec("lightning") is None:
         pytest.skip("lightning is not installed")

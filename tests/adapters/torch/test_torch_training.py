@@ -33,6 +33,8 @@ from ranks import BOTH_SCOPES, ONE_NODE, Job, on_ranks
 import gossip_hvd.torch as hvd
 from gossip_hvd.torch.core.reduction import reduction
 
+pytestmark = pytest.mark.large_model
+
 FEW = [Job(1), Job(2), *BOTH_SCOPES]
 TWO_BY_TWO = BOTH_SCOPES
 LOOSE = {"rtol": 1e-4, "atol": 1e-5}
@@ -42,6 +44,8 @@ def wrapped(model: torch.nn.Module, optimizer: Any = None, **options: Any) -> An
     return hvd.DistributedOptimizer(optimizer or sgd(model), model.named_parameters(), **options)
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="4x2-node")
 @on_ranks([*FEW, *ONE_NODE])
 def test_optimizers_of_every_kind(me: Rank) -> None:
     kinds = {
@@ -74,6 +78,7 @@ def test_gradients_are_complete_when_backward_returns(me: Rank) -> None:
     del optimizer  # the hooks exist as long as the optimizer
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(FEW)
 def test_clipping_sees_the_averaged_gradient(me: Rank) -> None:
     def body(model: Any, optimizer: Any, x: Any, y: Any) -> None:
@@ -87,6 +92,7 @@ def test_clipping_sees_the_averaged_gradient(me: Rank) -> None:
     assert_as_academic(me, body=body, methods=["allreduce"])
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(FEW)
 def test_closures(me: Rank) -> None:
     def body(model: Any, optimizer: Any, x: Any, y: Any) -> None:
@@ -102,6 +108,7 @@ def test_closures(me: Rank) -> None:
     assert_as_academic(me, body=body)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(FEW)
 def test_schedulers_made_before_and_after(me: Rank) -> None:
     def make(model: torch.nn.Module) -> torch.optim.Optimizer:
@@ -153,6 +160,7 @@ def test_the_optimizer_keeps_its_type_state_and_attributes(me: Rank) -> None:
         hvd.DistributedOptimizer(result, model.named_parameters())
 
 
+@pytest.mark.extended
 @on_ranks(TWO_BY_TWO)
 def test_training_continues_from_saved_states(me: Rank) -> None:
     for method in ("allreduce", "crossover"):
@@ -178,6 +186,7 @@ def test_training_continues_from_saved_states(me: Rank) -> None:
         assert torch.equal(vector(model), vector(other))
 
 
+@pytest.mark.extended
 @on_ranks(TWO_BY_TWO)
 def test_weights_loaded_during_training_are_used(me: Rank) -> None:
     for timing in ("atc", "awc"):
@@ -288,6 +297,7 @@ def test_a_copy_of_the_model_is_separate(me: Rank) -> None:
     assert optimizer.gossip.round == rounds
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(FEW)
 def test_two_backward_passes_a_step(me: Rank) -> None:
     def body(model: Any, optimizer: Any, x: Any, y: Any) -> None:
@@ -304,6 +314,7 @@ def test_two_backward_passes_a_step(me: Rank) -> None:
     assert optimizer.gossip.round == (3 if len(me.nodes) > 1 else 0)
 
 
+@pytest.mark.extended
 @on_ranks(FEW)
 def test_two_backward_calls_without_backward_passes_per_step(me: Rank) -> None:
     def body(model: Any, optimizer: Any, x: Any, y: Any) -> None:
@@ -315,6 +326,7 @@ def test_two_backward_calls_without_backward_passes_per_step(me: Rank) -> None:
     assert_as_academic(me, body=body)
 
 
+@pytest.mark.extended(except_rows="5x3-node")
 @on_ranks([Job(5, "node", 3), Job(5, "world", 3)])
 def test_two_backward_calls_on_uneven_nodes(me: Rank) -> None:
     """The factor for uneven nodes must be applied once, and only to the new part of a gradient."""
@@ -338,6 +350,7 @@ def test_two_backward_calls_on_uneven_nodes(me: Rank) -> None:
         torch.testing.assert_close(vector(model), vector(replica), rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(TWO_BY_TWO)
 def test_gradients_that_are_summed_twice_are_refused(me: Rank) -> None:
     for zero in ("optimizer", "model", "nobody"):
@@ -355,6 +368,7 @@ def test_gradients_that_are_summed_twice_are_refused(me: Rank) -> None:
         assert_nodes_equal(me, model)
 
 
+@pytest.mark.extended
 @on_ranks(FEW)
 def test_groups_of_gradients(me: Rank) -> None:
     assert_as_academic(me, num_groups=2)
@@ -442,6 +456,7 @@ def test_frozen_parameters_delay_no_other_parameters(me: Rank) -> None:
     ]
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(FEW)
 def test_predivided_gradients(me: Rank) -> None:
     assert_as_academic(me, gradient_predivide_factor=2.0)
@@ -464,6 +479,7 @@ def test_sums_of_gradients(me: Rank) -> None:
         torch.testing.assert_close(vector(model), vector(expected), rtol=1e-10, atol=1e-12)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(FEW)
 def test_compressed_gradients(me: Rank) -> None:
     assert_as_academic(
@@ -476,6 +492,7 @@ def test_compressed_gradients(me: Rank) -> None:
     )
 
 
+@pytest.mark.extended
 @on_ranks(FEW)
 def test_dtypes_of_every_kind(me: Rank) -> None:
     close = {torch.float64: 1e-12, torch.float32: 1e-5, torch.bfloat16: 0.05, torch.float16: 5e-3}
@@ -515,6 +532,8 @@ class MixedParameters(torch.nn.Module):
         return self.outer(x.double()) * self.wide.abs() + self.empty.sum()
 
 
+@pytest.mark.extended
+@pytest.mark.release(except_rows="3x2-node")
 @on_ranks([*FEW, Job(4), Job(3, "node", 2)])
 def test_parameters_of_every_kind_in_one_model(me: Rank) -> None:
     def make(model: torch.nn.Module) -> torch.optim.Optimizer:
@@ -551,6 +570,7 @@ class Scalar(torch.nn.Module):
         return self.slope * x
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks([*FEW, *ONE_NODE])
 def test_a_model_of_one_number(me: Rank) -> None:
     def make(model: torch.nn.Module) -> torch.optim.Optimizer:
@@ -563,6 +583,7 @@ def test_a_model_of_one_number(me: Rank) -> None:
     assert_nodes_equal(me, model)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(FEW)
 def test_convolutions_remain_channels_last(me: Rank) -> None:
     def conv() -> torch.nn.Module:
@@ -604,6 +625,7 @@ def test_parameters_that_one_rank_does_not_use(me: Rank) -> None:
     assert_nodes_equal(me, model)
 
 
+@pytest.mark.extended
 @on_ranks([*FEW, Job(3, "node", 2)])
 def test_parameters_unfrozen_and_frozen_later(me: Rank) -> None:
     def body(model: Any, optimizer: Any, x: Any, y: Any) -> None:
@@ -635,6 +657,7 @@ def test_parameters_unfrozen_and_frozen_later(me: Rank) -> None:
         assert optimizer.gossip.round == (7 if len(me.nodes) > 1 else 0)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(FEW)
 def test_several_optimizers(me: Rank) -> None:
     """A GAN: the backward pass for one optimizer also uses parameters of the other."""
@@ -667,6 +690,7 @@ def test_several_optimizers(me: Rank) -> None:
     torch.testing.assert_close(vector(critic), vector(replicas[1]), rtol=1e-9, atol=1e-10)
 
 
+@pytest.mark.extended
 @on_ranks([Job(1), *TWO_BY_TWO, Job(3, "node", 2)])
 def test_one_backward_for_two_gossiping_optimizers(me: Rank) -> None:
     for options in ({}, {"timing": "awc"}):
@@ -698,6 +722,7 @@ class Words(torch.nn.Module):
         return self.words((x[:, 0].abs() * 3).long().clamp(max=9))
 
 
+@pytest.mark.extended
 @on_ranks([*FEW, *ONE_NODE])
 def test_sparse_gradients_remain_sparse_or_become_dense(me: Rank) -> None:
     def make(model: torch.nn.Module) -> torch.optim.Optimizer:
@@ -762,6 +787,7 @@ def test_a_model_converted_after_wrapping_is_refused(me: Rank) -> None:
             plain(model, optimizer, *batch(me.rank, 1, dtype, 5, 3))
 
 
+@pytest.mark.extended
 @on_ranks([*FEW, Job(4)])
 def test_a_backward_that_raises_does_not_affect_the_next(me: Rank) -> None:
     class Fails(torch.autograd.Function):
@@ -792,6 +818,7 @@ def test_a_backward_that_raises_does_not_affect_the_next(me: Rank) -> None:
     assert optimizer.gossip.round == (3 if len(me.nodes) > 1 else 0)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks([*FEW, Job(4)])
 def test_a_closure_that_raises_does_not_affect_the_next_step(me: Rank) -> None:
     model = mlp()
@@ -826,6 +853,7 @@ class Sharp(torch.optim.SGD):
         return loss
 
 
+@pytest.mark.extended
 @on_ranks(FEW)
 def test_nothing_is_mixed_inside_a_step(me: Rank) -> None:
     def body(model: Any, optimizer: Any, x: Any, y: Any) -> None:
@@ -841,6 +869,7 @@ def test_nothing_is_mixed_inside_a_step(me: Rank) -> None:
     assert_as_academic(me, mlp, lambda m: Sharp(m.parameters(), lr=0.1), body)
 
 
+@pytest.mark.extended
 @on_ranks(TWO_BY_TWO)
 def test_checkpointed_activations(me: Rank) -> None:
     from torch.utils.checkpoint import checkpoint
@@ -902,6 +931,7 @@ def test_parameters_of_part_of_a_model(me: Rank) -> None:
     assert all(torch.equal(bits[0], other) for other in bits)
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks(TWO_BY_TWO)
 def test_weights_replaced_through_data_are_trained(me: Rank) -> None:
     model = mlp()
@@ -915,6 +945,7 @@ def test_weights_replaced_through_data_are_trained(me: Rank) -> None:
     assert torch.equal(vector(model), vector(expected))
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks([Job(1), *TWO_BY_TWO])
 def test_segments_may_be_chosen(me: Rank) -> None:
     lists = {"a": ["0.weight", "2.bias"], "b": ["0.bias", "2.weight"]}

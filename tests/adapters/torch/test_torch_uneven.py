@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import product
 from typing import Any
 
+import pytest
 import torch
 from academic import assert_nodes_equal, batch, mlp, vector
 from installed import needs
@@ -13,6 +14,8 @@ from ranks import BOTH_SCOPES, ONE_NODE, Job, on_ranks
 from repeats import soak_only
 
 import gossip_hvd.torch as hvd
+
+pytestmark = pytest.mark.large_model
 
 LENGTHS = ([3, 6, 4, 5, 1], [6, 3, 3, 5, 4], [0, 2, 5, 1, 5])
 """Each list has the number of training steps of every rank."""
@@ -54,6 +57,7 @@ def trained(me: Rank, lengths: list[int], infinite: bool, **options: Any) -> Any
     return model, optimizer
 
 
+@pytest.mark.release
 @needs("torch", "2.3", "a GradScaler for the CPU")
 @on_ranks(UNEVEN_NODES)
 def test_ranks_without_data_take_the_steps_of_their_node(me: Rank) -> None:
@@ -72,6 +76,7 @@ def test_ranks_without_data_take_the_steps_of_their_node(me: Rank) -> None:
             assert set(me.gather(optimizer.gossip.round)) == {max(lengths[: me.size])}
 
 
+@pytest.mark.release
 @on_ranks(BOTH_SCOPES)
 def test_a_rank_that_never_has_data_joins_again_at_once(me: Rank) -> None:
     """Its next request to join may arrive together with the end of the previous join."""
@@ -147,6 +152,7 @@ def test_a_node_that_never_has_data_follows_an_adaptive_method(me: Rank) -> None
     assert optimizer.gossip.round == 5
 
 
+@pytest.mark.extended
 @on_ranks([Job(2, "node", 2), Job(3, "node", 3), Job(4, "node", 2)])
 def test_a_rank_without_data_follows_two_optimizers_of_one_backward(me: Rank) -> None:
     """In any order, with a step left out, and after unfreezing: as if its loss were zero."""
@@ -172,6 +178,7 @@ def test_a_rank_without_data_follows_two_optimizers_of_one_backward(me: Rank) ->
         torch.testing.assert_close(train(lengths, True), train(lengths, False))
 
 
+@pytest.mark.extended
 @on_ranks([Job(2), Job(4, "node", 2)])
 def test_a_rank_joins_after_a_step_that_its_node_has_skipped(me: Rank) -> None:
     """The others wait for its round in their step, in ``zero_grad``, or after their backward."""

@@ -121,6 +121,7 @@ def test_a_schedule_goes_on_at_the_same_step_on_a_machine_with_more_ranks():
     assert returning.param_groups[0]["lr"] == pytest.approx(0.3)
 
 
+@pytest.mark.extended
 def test_a_generating_trainer_cuts_its_prompts_for_the_ranks_of_all_machines(monkeypatch):
     pytest.importorskip("transformers")
     from accelerate.utils import DataLoaderConfiguration

@@ -25,6 +25,8 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.collectives import group
 from gossip_hvd.torch.core.model import saved
 
+pytestmark = pytest.mark.large_model
+
 PAIR = [Job(2)]
 
 VALUES: dict[str, Any] = {

@@ -41,6 +41,7 @@ def seen() -> dict[str, Outcome]:
         return dict(zip(PACKAGES, pool.map(run, PACKAGES), strict=True))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("package", PACKAGES)
 def test_another_version_is_named(package: str, seen: dict[str, Outcome]) -> None:
     outcome = seen[package]
@@ -55,5 +56,6 @@ def test_another_version_is_named(package: str, seen: dict[str, Outcome]) -> Non
     assert outcome.left == ()
 
 
+@pytest.mark.release
 def test_machines_that_meet_or_return_with_other_versions() -> None:
     run_cases("unlike_versions.py")

@@ -14,6 +14,8 @@ from test_torch_notices import logged
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
 
+pytestmark = pytest.mark.large_model
+
 
 class OneByOne(torch.optim.Optimizer):
     def __init__(self, params: Any, lr: float = 0.05) -> None:
@@ -93,6 +95,7 @@ def train(p: Any, optimizer: Any, slope: float, steps: int = 6) -> None:
         optimizer.step()
 
 
+@pytest.mark.extended(except_rows="4x2-node")
 @on_ranks([Job(2), Job(4, "node", 2)])
 def test_two_nodes_train_as_one_optimizer_with_the_mean_gradient(me: Rank) -> None:
     """The steps are far smaller than bfloat16 can show."""
@@ -105,6 +108,7 @@ def test_two_nodes_train_as_one_optimizer_with_the_mean_gradient(me: Rank) -> No
         torch.testing.assert_close(optimizer.state[p], plain.state[alone])
 
 
+@pytest.mark.extended
 @on_ranks([Job(2), Job(3, "node", 2)])
 def test_master_weights_train_as_plain_ones_also_with_uneven_data(me: Rank) -> None:
     methods = ({"method": "sgp"}, {"method": "slowmo", "period": 2})
@@ -123,6 +127,7 @@ def test_master_weights_train_as_plain_ones_also_with_uneven_data(me: Rank) -> N
         torch.testing.assert_close(*found, msg=str(options))
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_a_state_goes_on_whether_it_was_saved_with_copies_or_not(me: Rank) -> None:
     for keys in (None, ()):

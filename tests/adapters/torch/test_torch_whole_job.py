@@ -59,6 +59,7 @@ assert ddp.is_main_process() and ddp.rank() == 1
 """
 
 
+@pytest.mark.extended
 def test_operations_span_all_machines_and_the_main_process_passes_to_a_survivor(tmp_path):
     with Machines(tmp_path) as machines:
         a, b = [start(machines, name, OPERATIONS) for name in "ab"]
@@ -79,6 +80,7 @@ print("ends:", model.weight.tolist())
 """
 
 
+@pytest.mark.extended
 def test_weights_that_one_machine_has_loaded_before_attach_survive_its_broadcast(tmp_path):
     with Machines(tmp_path) as machines:
         a, b = [one.ends() for one in [start(machines, name, LOADED_BEFORE) for name in "ab"]]
@@ -100,6 +102,7 @@ print("ends")
 """
 
 
+@pytest.mark.release
 def test_weights_of_the_furthest_machine_survive_the_scripts_own_broadcast(tmp_path):
     with Machines(tmp_path) as machines:
         started = [start(machines, name, BROADCAST_AFTER_LOADING) for name in "ab"]
@@ -155,6 +158,7 @@ def start_by(machines, how, loaders):
     return [start(machines, name, program) for name in "ab"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("how", STARTS)
 def test_a_start_that_would_discard_loaded_weights_is_refused(tmp_path, how):
     with Machines(tmp_path) as machines:
@@ -163,6 +167,7 @@ def test_a_start_that_would_discard_loaded_weights_is_refused(tmp_path, how):
             assert not one.lines("trained")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("how", STARTS)
 def test_weights_that_only_the_first_machine_loads_reach_all(tmp_path, how):
     with Machines(tmp_path) as machines:
@@ -180,6 +185,7 @@ NOTHING_IS_LOST = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("how", NOTHING_IS_LOST)
 def test_writes_to_the_weights_that_are_no_checkpoint_are_not_refused(tmp_path, how):
     with Machines(tmp_path) as machines:
@@ -187,6 +193,7 @@ def test_writes_to_the_weights_that_are_no_checkpoint_are_not_refused(tmp_path, 
             assert one.ends().lines("trained")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("how", ["before attach", "horovod"])
 def test_a_machine_warns_if_it_cannot_tell_whether_its_replaced_weights_were_trained(tmp_path, how):
     with Machines(tmp_path) as machines:
@@ -202,12 +209,14 @@ hvd.elastic.TorchState(model, optimizer, epoch=2 * (name == "b")).sync()
 """
 
 
+@pytest.mark.extended
 def test_the_furthest_machine_does_not_pass_on_weights_that_a_broadcast_has_given_it(tmp_path):
     with Machines(tmp_path) as machines:
         for one in start_by(machines, ELASTIC.replace("AGAIN", "False"), ""):
             assert "from rank 0 has discarded its weights" in one.ends(well=False).text
 
 
+@pytest.mark.extended
 def test_the_furthest_machine_passes_on_what_it_has_loaded_after_a_broadcast(tmp_path):
     with Machines(tmp_path) as machines:
         for one in start_by(machines, ELASTIC.replace("AGAIN", "True"), ""):
@@ -224,6 +233,7 @@ hvd.elastic.TorchState(model, optimizer, epoch=2 * (name == "b")).sync()
 """
 
 
+@pytest.mark.extended
 def test_an_elastic_state_gets_the_weights_that_attach_has_replaced(tmp_path):
     with Machines(tmp_path) as machines:
         for one in start_by(machines, ATTACHED_AND_ELASTIC, "b"):
@@ -242,6 +252,7 @@ hvd.broadcast_optimizer_state(optimizer, root_rank=0)
 """
 
 
+@pytest.mark.extended
 def test_a_broadcast_of_an_optimizer_that_is_behind_is_refused_or_named(tmp_path):
     with Machines(tmp_path) as machines:
         a, _ = [one.ends() for one in start_by(machines, OPTIMIZER_OF_RANK_0, "")]
@@ -261,6 +272,7 @@ attach(accelerator, model, optimizer)
 """
 
 
+@pytest.mark.extended
 def test_a_machine_sampler_with_unequal_batches_is_refused(tmp_path):
     pytest.importorskip("accelerate")
     with Machines(tmp_path) as machines:
@@ -278,6 +290,7 @@ print("trained")
 """
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("kind", "message"),
     [
@@ -295,6 +308,7 @@ def test_a_loop_that_cannot_be_told_its_step_is_refused_if_only_one_machine_resu
             assert not one.lines("trained")
 
 
+@pytest.mark.extended
 def test_an_optimizer_that_nothing_attaches_is_named(tmp_path):
     program = "sgd = torch.optim.SGD(model.parameters(), 0.1)\nfor _ in range(4): step(sgd)"
     with Machines(tmp_path) as machines:
@@ -325,6 +339,7 @@ print("ends:", epoch, int(optimizer.state[model.weight]["step"]), model.weight.t
 """
 
 
+@pytest.mark.release
 def test_a_machine_returns_at_a_checkpoint_of_a_loop_without_steps(tmp_path):
     with Machines(tmp_path) as machines:
         a, b = [start(machines, name, BY_CHECKPOINTS) for name in "ab"]
@@ -338,6 +353,7 @@ def test_a_machine_returns_at_a_checkpoint_of_a_loop_without_steps(tmp_path):
     assert int(steps) == 3 * (int(epoch) + 1) > 15
 
 
+@pytest.mark.release
 def test_a_machine_that_would_miss_a_collective_after_the_checkpoint_is_refused(tmp_path):
     saves = '    gossip.save_checkpoint("saved", extra=epoch)\n'
     program = BY_CHECKPOINTS.replace(saves, saves + "    ddp.barrier()\n")

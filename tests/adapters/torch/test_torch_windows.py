@@ -5,12 +5,15 @@ from __future__ import annotations
 import copy
 from typing import Any
 
+import pytest
 import torch
 from academic import assert_as_academic, assert_nodes_equal, batch, mlp, plain, sgd, vector
 from rank import Rank
 from ranks import BOTH_SCOPES, Job, on_ranks
 
 import gossip_hvd.torch as hvd
+
+pytestmark = pytest.mark.large_model
 
 PASSES = 4
 WINDOWS = (4, 2, 4, 1, 3, 4)
@@ -28,6 +31,7 @@ def accumulate(model: torch.nn.Module, x: torch.Tensor, y: torch.Tensor, passes:
         (model(x[i::PASSES]) - y[i::PASSES]).square().mean().backward()
 
 
+@pytest.mark.extended
 @on_ranks([Job(1), Job(2), *BOTH_SCOPES, Job(2, "node", 2)])
 def test_short_windows_are_reduced_too(me: Rank) -> None:
     def body(model: Any, optimizer: Any, x: Any, y: Any) -> None:
@@ -76,6 +80,7 @@ def test_steps_that_do_not_synchronize_wait_for_no_rank(me: Rank) -> None:
                 assert torch.equal(gradient, p.grad)
 
 
+@pytest.mark.extended
 @on_ranks([Job(1), Job(2), *BOTH_SCOPES, Job(2, "node", 2)])
 def test_a_closure_may_compute_a_window_a_part_or_its_end(me: Rank) -> None:
     def body(model: Any, optimizer: Any, x: Any, y: Any) -> None:
