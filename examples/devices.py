@@ -10,6 +10,11 @@ from typing import Any
 from gossip_hvd.info.launch import gpus
 
 TOO_SMALL = "this example's model is so small that it always trains on the CPU"
+REMEDIES = {
+    "PyTorch": "install one that has, and rebuild Horovod",
+    "TensorFlow": 'see docs/getting-started.md, "Keras on a GPU"',
+}
+"""For a build without CUDA. Installing TensorFlow's CUDA libraries would overwrite PyTorch's."""
 
 
 def torch_device(local_rank: int) -> Any:
@@ -52,14 +57,16 @@ def tensorflow_gpu(local_rank: int) -> dict[str, Any]:
     return details
 
 
-def choose_for_keras(local_rank: int) -> None:
-    """Choose this rank's device in the backend of Keras."""
+def choose_for_keras(local_rank: int) -> tuple[int, ...]:
+    """Choose this rank's device in the backend of Keras; return a GPU's compute capability."""
     import keras
 
-    if keras.backend.backend() == "torch":
-        torch_device(local_rank)
-    else:
-        tensorflow_gpu(local_rank)
+    if keras.backend.backend() != "torch":
+        return tuple(tensorflow_gpu(local_rank).get("compute_capability", ()))
+    import torch
+
+    device = torch_device(local_rank)
+    return torch.cuda.get_device_capability(device) if device.type == "cuda" else ()
 
 
 def announce_cpu(local_rank: int, cause: str = TOO_SMALL) -> None:
@@ -81,5 +88,5 @@ def _cause(framework: str, *, has_cuda: bool) -> str:
     if visible in ("", "-1"):
         return f"CUDA_VISIBLE_DEVICES={visible} hides it"
     if not has_cuda:
-        return f"this build of {framework} has no CUDA; install one that has, and rebuild Horovod"
+        return f"this build of {framework} has no CUDA; {REMEDIES[framework]}"
     return f"{framework} cannot open it; check the driver, CUDA's libraries and the job's GPUs"

@@ -1,4 +1,4 @@
-"""Trains ResNet-50 with Keras 3 on TensorFlow; it has the options and presets of resnet50.py.
+"""Trains ResNet-50 with Keras 3 and tf.data; it has the options and presets of resnet50.py.
 
 horovodrun -np 8 -H a:4,b:4 python examples/keras_resnet50.py /data/imagenet --paper crossover
 horovodrun -np 2 python examples/keras_resnet50.py --paper crossover --small
@@ -14,9 +14,8 @@ import devices
 import keras
 import numpy as np
 import presets
-import tensorflow as tf
 from images import OFFSET, SCALE, Images, train_and_test
-from keras import layers
+from keras import layers, ops
 from keras_input import TrainingInput, each_once
 from keras_lars import LARS
 from progress import InputMeter, Progress, throughput
@@ -30,13 +29,13 @@ class Rates(keras.optimizers.schedules.LearningRateSchedule):
     """A learning rate for each update of so many passes; Keras gives a schedule the passes."""
 
     def __init__(self, rates: list[float], passes: int = 1) -> None:
-        self.rates, self.passes = np.array(rates, np.float32), passes
+        self.rates, self.passes = ops.convert_to_tensor(rates, "float32"), passes
 
     def __call__(self, step: Any) -> Any:
-        return tf.gather(self.rates, tf.minimum(step // self.passes, len(self.rates) - 1))
+        return ops.take(self.rates, ops.minimum(step // self.passes, len(self.rates) - 1))
 
     def get_config(self) -> dict[str, Any]:
-        return {"rates": self.rates.tolist(), "passes": self.passes}
+        return {"rates": ops.convert_to_numpy(self.rates).tolist(), "passes": self.passes}
 
 
 class EpochReport(keras.callbacks.Callback):
@@ -107,7 +106,7 @@ def accuracy(model: keras.Model, test: Images, args: argparse.Namespace) -> floa
 def main() -> None:
     args = presets.parse(argparse.ArgumentParser(description=__doc__), "keras_resnet50")
     hvd.init(node_size=args.group_size)
-    if devices.tensorflow_gpu(hvd.local_rank()).get("compute_capability", ()) >= (8, 0):
+    if devices.choose_for_keras(hvd.local_rank()) >= (8, 0):
         keras.mixed_precision.set_global_policy("mixed_bfloat16")
     keras.utils.set_random_seed(presets.seed_of_rank(args.seed, hvd.rank()))
     if args.workers is None:

@@ -41,6 +41,20 @@ def test_a_gpu_that_is_not_used_is_named(gpus, visible, cuda, cause, monkeypatch
     )
 
 
+@pytest.mark.parametrize("rank", [0, 1])
+def test_keras_on_pytorch_gets_the_gpu_of_its_rank(rank, monkeypatch):
+    torch, chosen = pytest.importorskip("torch"), []
+    keras = SimpleNamespace(backend=SimpleNamespace(backend=lambda: "torch"))
+    monkeypatch.setitem(sys.modules, "keras", keras)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 2)
+    monkeypatch.setattr(torch.cuda, "set_device", chosen.append)
+    monkeypatch.setattr(torch.cuda, "get_device_name", lambda _: "A100")
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: (8, 0))
+    assert devices.choose_for_keras(rank) == (8, 0)
+    assert chosen == [torch.device("cuda", rank)]
+
+
 def test_every_example_that_trains_names_its_device():
     for file in (ROOT / "examples").rglob("*.py"):
         text = file.read_text(encoding="utf-8")
