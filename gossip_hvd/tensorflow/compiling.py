@@ -13,9 +13,6 @@ from gossip_hvd.tensorflow.host_calls import trying_xla
 GUESSED_SIZE = 32
 """Stands for a dimension that the graph does not know yet, such as the size of the batch."""
 
-WHATEVER_THE_SHAPES = ("unsupported op", "compile-time constant")
-"""Words in those errors of XLA that no guessed size can have caused."""
-
 
 class CompiledCall:
     """A call of a function that XLA compiles, from the graph that is being traced.
@@ -65,16 +62,20 @@ class CompiledCall:
             return None
 
     def _ask_xla(self) -> str:
-        """Translate the function for XLA, which takes a small part of the time of compiling it."""
+        """Translate the function for XLA, which takes a small part of the time of compiling it.
+
+        Every error is an obstacle, also one that a guessed size may have caused: it could hide
+        another, which would end the training in its first step.
+        """
         try:
             with tf.init_scope():
                 examples = [_example(spec) for spec in self._specs]
                 self._compiled.experimental_get_compiler_ir(*examples)(stage="hlo_serialized")
         except Exception as error:
-            message = str(error)
-            is_guessed = not all(spec.shape.is_fully_defined() for spec in self._specs)
-            if not is_guessed or any(words in message for words in WHATEVER_THE_SHAPES):
-                return f"has an operation that XLA cannot compile ({_culprit_in(message)})"
+            obstacle = f"has an operation that XLA cannot compile ({_culprit_in(str(error))})"
+            if all(spec.shape.is_fully_defined() for spec in self._specs):
+                return obstacle
+            return f"{obstacle}, tried with {GUESSED_SIZE} for each unknown dimension of its data"
         return ""
 
 
