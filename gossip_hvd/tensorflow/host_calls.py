@@ -81,7 +81,7 @@ def call_with_variables(action: Callable[[], None], variables: Sequence[Any]) ->
     """
     graph, used = tf.compat.v1.get_default_graph(), [*map(native, variables)]
     while graph.building_function:
-        used += graph.variables
+        used += graph._watched_variables  # ``variables`` is empty until the trace ends.
         graph = graph.outer_graph
     ordered = {id(variable): variable for variable in used}.values()
 
