@@ -20,8 +20,7 @@ from pathlib import Path
 
 PROJECT = Path(__file__).resolve().parent.parent
 LEFT_OUT = shutil.ignore_patterns(".git", ".venv", "build", ".*_cache", "results")
-TESTS_FAILED = 1
-"""pytest's exit code for a failed test; any other error says nothing about the fault."""
+OF_MAKE_TEST = "not (extended or release or prose or links or slurm or ucx)"
 
 
 @dataclass(frozen=True)
@@ -100,19 +99,19 @@ FAULTS = {
         "adapter/model.py",
         "return cluster.gradient_scale(self.session.node)",
         "return 1.0",
-        "adapters/torch/test_torch_methods.py",
+        "adapters/torch/test_torch_papers.py",
     ),
     "seed-of-peers-ignored": Fault(
         "adapter/model.py",
         "seed=chosen.seed",
         "seed=0",
-        "adapters/torch/test_torch_methods_table.py",
+        "adapters/torch/test_torch_papers.py",
     ),
     "aga-gets-no-loss-from-keras": Fault(
         "adapter/variables.py",
         "self.model.engine.loss = float(loss)",
         "self.model.engine.loss = 1.0",
-        "adapters/tensorflow/test_keras_training.py",
+        "adapters/tensorflow/test_keras_papers.py",
     ),
     "prediction-ignores-clipping": Fault(
         "torch/core/step/prediction.py",
@@ -162,7 +161,7 @@ FAULTS = {
 def first_failure(copy: Path, paths: list[str], workers: str) -> str:
     """Run the tests of ``make test`` in these paths; return the id of one that fails, or ""."""
     command = [sys.executable, "-m", "pytest", "-x", "-q", "--tb=no", "-rfE", "-n", workers]
-    command += ["--dist", "loadscope", "-m", "not (extended or release)", *paths]
+    command += ["--dist", "loadscope", "-m", OF_MAKE_TEST, *paths]
     variables = {**os.environ, "PYTHONPATH": f"{copy}"}
     done = subprocess.run(command, cwd=copy, env=variables, capture_output=True, text=True)
     failures = [line for line in done.stdout.splitlines() if line.startswith("FAILED ")]

@@ -136,6 +136,7 @@ def test_the_driver_calls_every_loop():
     not (shutil.which(CROSS) and shutil.which(EMULATOR)),
     reason="needs Debian's gcc-aarch64-linux-gnu, libc6-dev-arm64-cross and qemu-user",
 )
+@pytest.mark.release
 def test_aarch64_gives_the_same_bits(tmp_path):
     """Other tests compare this machine's loops with NumPy."""
     here = digests(tmp_path / "here", "cc")

@@ -70,7 +70,7 @@ def expected_weights(method, nodes, layout):
 
 
 def assert_as_the_reference(me, method, weights, layout):
-    expected = expected_weights(method, me.nodes, layout)
+    expected, *_ = me.gather(None if me.rank else expected_weights(method, me.nodes, layout))
     np.testing.assert_allclose(weights, expected[me.node], atol=2e-5, err_msg=method)
     every = me.gather(weights.tobytes())
     assert len({every[rank] for rank in me.nodes[me.node]}) == 1, method

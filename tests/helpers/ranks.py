@@ -3,8 +3,8 @@
 A test file that uses this decorator is imported twice: pytest imports it to list the tests, one
 for each check and each ``Job``, and the ranks import it to find the bodies. All checks that need
 the same number of ranks share one launch, because starting Python, PyTorch and MPI takes far longer
-than a check. Each check has its own ``init`` and ``shutdown``. If a check fails, its launch ends,
-and the checks after it run in a new launch.
+than a check. Each check has its own ``init`` and ``shutdown``. If a check fails on only some
+ranks, its launch ends, and the checks after it run in a new launch.
 """
 
 from __future__ import annotations
@@ -181,7 +181,7 @@ def _run(ranks: int, adapter: str, todo: list[dict[str, Any]]) -> dict[str, str]
 
 
 def _read(folder: str, ranks: int, todo: list[dict[str, Any]], outcome: Outcome) -> dict[str, str]:
-    """The verdicts of all checks that were run. Checks after a failed one have no verdict."""
+    """The verdicts of all checks that were run. Those after the end of a launch have none."""
     reports: list[dict[str, str]] = []
     for rank in range(ranks):
         file = Path(folder) / f"rank{rank}.jsonl"
@@ -199,7 +199,8 @@ def _read(folder: str, ranks: int, todo: list[dict[str, Any]], outcome: Outcome)
         wrong.sort(key=lambda one: one[1] is None)  # tracebacks first
         lines = [f"rank {rank}: {failure or 'did not finish'}" for rank, failure in wrong]
         verdicts[entry["id"]] = "\n".join([*lines, f"exit code {outcome.code}", outcome.text])
-        return verdicts
+        if not all(mine):  # If all ranks have failed, they have gone on with the next check.
+            return verdicts
     if outcome.code != 0 or outcome.left:
         last = todo[-1]["id"]
         verdicts[last] = f"exit code {outcome.code}, left {outcome.left}\n{outcome.text}"

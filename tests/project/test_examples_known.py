@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 from launch import LEAN, ROOT, launch, with_packages
 from PIL import Image
-from repeats import SOAK
 from rich.console import Console
 
 pytestmark = pytest.mark.slow
@@ -75,7 +74,7 @@ def test_resnet50_tells_red_from_blue_and_continues_a_run(
     assert weights.stat().st_size == pytest.approx(4 * 23.5e6, rel=0.01)
 
 
-@pytest.mark.skipif(not SOAK, reason="downloads 350 MB; make soak runs it")
+@pytest.mark.release  # It downloads 350 MB.
 def test_a_pretrained_gpt2_from_the_hub_learns(tmp_path: Path) -> None:
     given = ROOT / "LICENSE", "--model=distilbert/distilgpt2", f"--output={tmp_path}", "--steps=5"
     environ = {**with_packages("transformers"), "GOSSIP_HVD_NODE_SIZE": "1"}

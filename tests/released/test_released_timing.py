@@ -17,6 +17,7 @@ def require_near(found, wanted, start):
     assert np.linalg.norm(found - wanted) < 0.01 * np.linalg.norm(wanted - start)
 
 
+@pytest.mark.extended
 @on_ranks([Job(2)])
 def test_a_tiny_model_has_the_exact_result_which_060_approximated(me):
     import torch

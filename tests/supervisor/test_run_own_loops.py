@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import socket
 import sys
@@ -41,7 +42,7 @@ def test_three_machines_train_a_loop_to_its_end(tmp_path):
         others = [machines.run(name, *words, LISTEN=f"127.0.0.1:{free_port()}") for name in "bc"]
         for one in (first, *others):
             assert one.ends().lines("has stepped") == ["has stepped"]
-            assert "3 machines" in one.text
+        assert re.search(r"\S+, \S+ and \S+ reach each other", first.text)
 
 
 @pytest.mark.release

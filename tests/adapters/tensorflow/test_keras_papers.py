@@ -23,7 +23,7 @@ def four_vectors():
     return model
 
 
-@pytest.mark.extended(except_rows="3x1|tensorflow")
+@pytest.mark.extended(except_rows="3x1|keras-torch")
 @pytest.mark.oldest
 @on_ranks(on(BOTH, THREE_NODES))
 def test_each_papers_method_gives_the_weights_of_its_reference(me: Rank) -> None:

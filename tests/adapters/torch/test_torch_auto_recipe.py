@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from unittest import mock
 
+import pytest
 import torch
 from paced import paced
 from rank import Rank
@@ -15,6 +16,8 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.advice import advise_for_attach
 from gossip_hvd.engine.tuner import TRIAL
 from gossip_hvd.torch import ddp
+
+pytestmark = pytest.mark.large_model
 
 
 def wrapped(model, optimizer, **options):

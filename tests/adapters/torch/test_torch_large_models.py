@@ -166,6 +166,7 @@ def test_a_machine_that_returns_compares_its_quantized_base_and_gets_none():
         resuming.load_part(four_bits(1), state)
 
 
+@pytest.mark.extended
 @needs_bitsandbytes
 @pytest.mark.skipif(not find_spec("lightning"), reason="no Lightning")
 @pytest.mark.parametrize("strict", [True, False])

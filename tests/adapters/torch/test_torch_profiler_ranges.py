@@ -10,6 +10,7 @@ from importlib.machinery import ModuleSpec
 from types import SimpleNamespace
 from unittest import mock
 
+import pytest
 import torch
 from gpu.stand_in import a_card
 from ranks import Job, on_ranks
@@ -17,6 +18,8 @@ from ranks import Job, on_ranks
 import gossip_hvd.torch as hvd
 from gossip_hvd import profiling
 from gossip_hvd.profiling import MIX, PREDICT, REDUCE, ROUND, WAIT
+
+pytestmark = pytest.mark.large_model
 
 NSIGHT = {"NVTX_INJECTION64_PATH": "libToolsInjection64.so"}
 

@@ -21,6 +21,8 @@ from gossip_hvd.methods import Crossover
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.transport.estimator import LinkEstimator
 
+pytestmark = pytest.mark.large_model
+
 
 @pytest.mark.extended
 @on_ranks([Job(2)])

@@ -160,6 +160,7 @@ def test_pointwise_convolutions_overlap_on_channels_last_images(rank: Rank) -> N
     assert torch.equal(weight, train(timing="blocking")[1])
 
 
+@pytest.mark.slow_link
 @on_ranks([Job(2)])
 def test_most_of_half_a_megabyte_leaves_before_backward_ends(rank: Rank) -> None:
     def count_unsent(_):
