@@ -86,13 +86,13 @@ FAULTS = {
         "compression/modulo.py",
         "seeded_random.uniform_integer(256, seed, number, 0, OFFSETS)",
         "0",
-        "compression engine/test_narrow.py",
+        "engine/test_golden.py",
     ),
     "resume-forgets-distances": Fault(
         "engine/state.py",
         "known.view(np.float32) if known.nbytes == rows.nbytes else np.inf",
         "np.inf",
-        "engine/test_narrow.py methods/test_saved.py",
+        "methods/test_saved.py",
     ),
     # In the adapters, where only real ranks reach.
     "unequal-nodes-count-the-same": Fault(
@@ -153,7 +153,7 @@ FAULTS = {
         "torch/core/model/checkpoint.py",
         'gossip.load_state_dict(state["gossip"].get(name, {}))',
         'gossip.begin_at(state["gossip"][name]["round"])',
-        "adapters/torch/test_torch_checkpoint.py",
+        "adapters/torch/test_torch_released.py",
     ),
 }
 

@@ -109,8 +109,8 @@ def test_without_a_soak_every_row_has_every_size_and_every_timing() -> None:
 # Every method ---------------------------------------------------------------------------------
 
 
-@pytest.mark.extended
-@pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
+@pytest.mark.extended(except_rows="atc-3]|(crossover|_pga|_aga|gossipgrad)-awc-3]")
+@pytest.mark.release(except_rows="-3]|crossover|_pga|_aga|gossipgrad")
 @each
 def test_laws_of_every_round(name: str, timing: str, n: int) -> None:
     """Each round equals the reference and the vectorised run, and all ranks plan the same round."""

@@ -73,7 +73,7 @@ def wires_of(name: str, timing: str) -> list[tuple[int, str | None]]:
     return in_turn(wires, CASES.index((name, timing)))
 
 
-@pytest.mark.extended
+@pytest.mark.extended(except_rows="^(crossover|gossip_pga|gossip_aga|gossipgrad)-a..-3-")
 @pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @pytest.mark.parametrize(

@@ -355,3 +355,9 @@ def test_ceca_refuses_impossible_options_and_one_node_rests() -> None:
     assert (alone.source, alone.destination) == (None, None)
     assert alone.x_weights == alone.others_weights == (1.0, 0.0)
     assert (Ceca().period(1), Ceca().exact_after(1)) == (1, 0)
+
+
+@pytest.mark.parametrize("topology", [Fair(), Derangement(), Shift()], ids=repr)
+def test_a_segment_meets_every_other_node_in_the_course_of_the_rounds(topology: Topology) -> None:
+    met = sum(topology.matrix(5, seed=3, round=number) for number in range(60))
+    assert (met > 0).all()

@@ -464,3 +464,13 @@ def test_tensorboard_after_the_callback_writes_the_metrics_of_gossip(me: Rank) -
                 written.setdefault(value.tag, []).append(event.step)
     for name in ("consensus_distance", "gossip_rounds", "gossip_megabytes", "gossip_seconds"):
         assert written[f"epoch_{name}"] == [0, 1]
+
+
+@on_ranks(on(BOTH[1:], [Job(3)]))
+def test_a_later_callback_sees_one_model_when_fit_ends(me: Rank) -> None:
+    """It may save or upload the model there."""
+    seen = []
+    later = keras.callbacks.LambdaCallback(on_train_end=lambda _: seen.append(values(model)))
+    model = small()
+    trained(me, sgd(), model, callbacks=[hvd.callbacks.GossipCallback(), later])
+    assert not differ(me.gather(seen[0]))

@@ -152,7 +152,6 @@ def test_allreduce_leaves_during_backward_with_the_result_of_blocking(me: Rank) 
     check_against_blocking(me, momentum, method="allreduce")
 
 
-@pytest.mark.extended
 @on_ranks(on(BOTH, [PAIR]))
 def test_a_loss_scaler_overlaps_and_survives_an_overflow(me: Rank) -> None:
     def scaled():
