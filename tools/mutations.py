@@ -141,7 +141,7 @@ FAULTS = {
         "torch/core/model/averaging.py",
         "1.0 / len(current.node_ranks) if by_node else 1.0",
         "1.0",
-        "adapters/torch/test_torch_methods.py adapters/torch/test_torch_buffers.py",
+        "adapters/torch/test_torch_buffers.py",
     ),
     "fit-ends-without-a-merge": Fault(
         "tensorflow/keras/callbacks/replicas.py",

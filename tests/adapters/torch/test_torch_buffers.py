@@ -108,3 +108,14 @@ def test_a_merging_restore_follows_the_same_rule(me: Rank) -> None:
     assert keeps_its_cache(model, 5)
     hvd.barrier()
     shutil.rmtree(folder, ignore_errors=True)
+
+
+@on_ranks([Job(3, "node", 2)])
+def test_every_node_counts_once_in_the_mean_of_running_statistics(me: Rank) -> None:
+    """So it does in the mean of the weights, to which the statistics belong."""
+    model = torch.nn.BatchNorm1d(2)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    hvd.DistributedOptimizer(optimizer, model.named_parameters())
+    model.running_mean.fill_(me.node)
+    hvd.average_parameters(model, buffers="statistics")
+    assert model.running_mean.tolist() == [0.5, 0.5]
