@@ -7,7 +7,8 @@ tensor is compared with what the library has left. A change counts as a load in 
 
 - It undoes a divergence: the weights return to where they were when they moved far less.
 - It restores exactly the weights of an earlier step.
-- It moves the weights by more than a few steps.
+- It moves the weights by more than a few steps. An edit such as Lookahead's may do that too, so
+  this counts only for an *eager* detector.
 
 The last two count only if the program did not edit the weights before the previous step too. Such a
 loop constrains them, or takes its step before the round is counted, as under Keras.
@@ -62,9 +63,15 @@ class Seen(NamedTuple):
 
 
 class LoadDetector:
-    """Follows the sampled weights of one node; a sample is 1-D."""
+    """Follows the sampled weights of one node; a sample is 1-D.
 
-    def __init__(self) -> None:
+    Args:
+        eager: whether large moves and pruning count too. They do with integer formats and under
+            ``"auto"``. Other jobs keep their values, unless they go back to earlier weights.
+    """
+
+    def __init__(self, *, eager: bool) -> None:
+        self._eager = eager
         self._left: list[Array] = []
         self._earlier = [deque[Seen](maxlen=2) for _ in range(LEVELS)]
         self._hashes: dict[int, None] = {}
@@ -92,7 +99,7 @@ class LoadDetector:
             is_pruned = bool(new_zeros > (0 if self._was_untouched else CHANCE_ZEROS))
             if self._undoes_divergence(kept, edit) or self._is_sudden_load(kept, last, edit):
                 found = "load"
-            elif is_pruned and not self._was_pruned:  # Otherwise the loop applies a mask itself.
+            elif self._eager and is_pruned and not self._was_pruned:  # Else the loop has a mask.
                 found = "pruning"
             self._was_untouched, self._was_pruned = False, is_pruned
         self._recent_edit = max(DECAY * self._recent_edit, edit if math.isfinite(edit) else 0)
@@ -112,7 +119,8 @@ class LoadDetector:
         # A constraint changes few of the weights that training moves, and a mask only clears some.
         changed = np.count_nonzero((now != last) & (now != 0))
         changes_most = 2 * changed >= np.count_nonzero(last != before.weights)
-        return hash(now.tobytes()) in self._hashes or bool(changes_most and edit > STEPS * step > 0)
+        is_large = bool(changes_most and edit > STEPS * step > 0)
+        return hash(now.tobytes()) in self._hashes or (self._eager and is_large)
 
     def _remember(self, now: Array, *, begins: bool) -> None:
         moves = []

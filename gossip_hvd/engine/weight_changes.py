@@ -126,7 +126,7 @@ class WeightChanges:
                 *(rounds.ctx.rank, rounds.scheduler.reductions),
             )
             replaced()
-        elif found == "pruning" and rounds.flying and (self._tuned or rounds.ctx.wire_dtype):
+        elif found == "pruning" and rounds.flying:
             rounds.forget()
 
     def begun(self) -> None:
@@ -206,7 +206,8 @@ class WeightChanges:
                 sizes = [field.size for field in ctx.layout.fields]
                 self._places = self._edits.places if self._edits else [*map(places_in, sizes)]
             found = sample_of(ctx.values.memory, ctx.layout, self._places)
-        self._loads = None if found is None else self._loads or LoadDetector()
+        eager = self._tuned or how["quantized"]
+        self._loads = None if found is None else self._loads or LoadDetector(eager=eager)
         return found
 
     def _sample(self) -> Array | None:

@@ -81,10 +81,14 @@ def descend(arrays):
 
 
 @pytest.mark.parametrize("noticed_after", [0, 3])
-@pytest.mark.parametrize("is_known", [True, False], ids=["saved", "never seen"])
 @pytest.mark.parametrize(
-    ("timing", "wire"),
-    [("blocking", "int4"), ("backward", "int4"), ("delayed", "int8"), ("delayed", None)],
+    ("timing", "wire", "is_known"),
+    [
+        *(("blocking", "int4", is_known) for is_known in (True, False)),
+        *(("backward", "int4", is_known) for is_known in (True, False)),
+        *(("delayed", "int8", is_known) for is_known in (True, False)),
+        ("delayed", None, True),
+    ],
 )
 def test_a_spike_leaves_no_trace_after_a_rollback(timing, wire, is_known, noticed_after):
     walk = Walk(timing, wire)
@@ -118,7 +122,7 @@ def test_a_load_on_one_node_gives_the_same_bits_in_both_simulations():
 
 
 @timings
-@pytest.mark.parametrize("wire", ["int8", "int4", "bfloat16"])
+@pytest.mark.parametrize("wire", ["int8", "int4"])
 def test_weights_that_are_pruned_in_mid_run_stay_zero(timing, wire):
     walk, mask = Walk(timing, wire), USED.copy()
     for limit in 0.002, 0.03:  # The first are so small that they are rounded to zero.
@@ -212,9 +216,9 @@ def test_uneven_rows_keep_zeros_and_have_the_bits_of_numpy(name, monkeypatch):
     assert results[:4] == results[4:]
 
 
-def findings(edit, *, steps_first=False, steps=40):
+def findings(edit, *, steps_first=False, steps=40, eager=True):
     """What a detector finds in a loop; ``steps_first`` if it steps before the check, as Keras."""
-    detector, random, found, past = LoadDetector(), np.random.default_rng(0), {}, []
+    detector, random, found, past = LoadDetector(eager=eager), np.random.default_rng(0), {}, []
     x = random.normal(size=2000).astype("f4")
     for t in range(steps):
         step = (STEP * (1 + random.normal(size=x.size))).astype("f4")
@@ -238,6 +242,19 @@ HABITS = {
 @pytest.mark.parametrize("habit", HABITS)
 def test_an_ordinary_loop_loads_nothing(habit, steps_first):
     assert not findings(HABITS[habit], steps_first=steps_first)
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        lambda t, x, past: (x + past[-19]) / 2 if t % 20 == 19 else x,
+        lambda t, x, past: x.clip(0) if t == 30 else x,
+    ],
+    ids=["lookahead after 20 steps", "a rare clamp"],
+)
+def test_a_job_without_integer_formats_or_auto_keeps_its_round_after_an_edit(edit):
+    assert findings(edit)
+    assert not findings(edit, eager=False)
 
 
 def test_a_mask_that_is_applied_after_every_step_counts_once():

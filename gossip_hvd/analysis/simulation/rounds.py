@@ -109,8 +109,7 @@ class VectorRounds:
         self._edits = edits if nodes > 1 else None
         how = {"delayed": self.scheduler.delayed, "quantized": bool(narrow_slots(wire_dtype))}
         watches = nodes > 1 and depends_on_earlier_weights(method, **how)
-        self._loads = [LoadDetector() for _ in range(nodes if watches else 0)]
-        self._is_rounded = wire_dtype is not None
+        self._loads = [LoadDetector(eager=how["quantized"]) for _ in range(nodes if watches else 0)]
         self._loaded_in_backward = np.zeros(nodes, bool)
         self._starts = np.array(layout.offsets) // table.dtype.itemsize
         self._restarts, self._unpruned = np.zeros(nodes, bool), np.zeros(nodes, bool)
@@ -299,7 +298,7 @@ class VectorRounds:
         found = [one.check(now) for one, now in zip(self._loads, self._sample(), strict=True)]
         if "load" in found:
             self._replace(np.array([one == "load" for one in found]))
-        if "pruning" in found and self._flying and self._is_rounded:
+        if "pruning" in found and self._flying:
             self._leave_out(np.array([one == "pruning" for one in found]))
 
     def _notice_edit(self) -> None:
