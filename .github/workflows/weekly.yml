@@ -21,9 +21,14 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - command: make test-release
+          - command: >-
+              make setup && .venv/bin/pip install -c tools/constraints.txt torchvision &&
+              make test-release
             packages: gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
           - command: make test-floor FLOOR="keras2 or oldest or not slow"
+            micromamba: true
+          # This stack has Keras 2 as the package tf_keras, beside Keras 3.
+          - command: PYTEST_ADDOPTS="-m keras2" python3 tools/matrix.py databricks-15.4 --tests all
             micromamba: true
           - command: make test-ucx
             micromamba: true

@@ -7,6 +7,7 @@ import subprocess
 from collections import defaultdict
 from functools import cache
 
+import over_ucx
 import pytest
 from launch import ROOT
 from tiers import COLLECTED
@@ -26,8 +27,6 @@ def expression_of(target):
 
 def targets_of(marks):
     """Only the environment of ``test-floor`` has Keras 2, and it lacks Keras 3."""
-    if "ucx" in marks:  # That target names its files.
-        return {"test-ucx"}
     is_marked = defaultdict(bool, dict.fromkeys(marks, True))
     found = {one for one in (*IN_CI, *WEEKLY) if eval(expression_of(one), {}, is_marked)}
     if "keras2" in marks:
@@ -37,7 +36,8 @@ def targets_of(marks):
 
 def test_every_test_belongs_to_a_target(pytestconfig):
     collected = pytestconfig.stash[COLLECTED]
-    assert [test for marks, test in collected.marks.items() if not targets_of(marks)] == []
+    orphans = [test for marks, test in collected.marks.items() if not targets_of(marks)]
+    assert [test for test in orphans if not test.startswith(over_ucx.TESTS)] == []
 
 
 def test_every_exception_from_a_mark_names_a_row(pytestconfig):

@@ -22,10 +22,7 @@ def test_two_hosts_divide_the_rows_survive_a_kill_and_reach_the_loss_of_ddp(
     program = PROGRAMS[name]
     if missing := [one for one in program.packages if not find_spec(one)]:
         pytest.skip(f"{missing[0]} is not installed")
-    try:
-        pretrained(program.model)
-    except OSError as error:
-        pytest.skip(f"{program.model} cannot be downloaded: {error}")
+    pretrained(program.model)
     monkeypatch.setenv("PYTHONPATH", f"{ROOT}")
     monkeypatch.setenv("PROBE_HIDDEN", "tensorflow keras sklearn")
     found = try_program(program, tmp_path, SLOWER)

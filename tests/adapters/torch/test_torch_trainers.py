@@ -12,8 +12,10 @@ from nodes import train
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.release
-@pytest.mark.parametrize(("scope", "ranks", "node_size"), [("node", 4, 2), ("world", 2, 1)])
+@pytest.mark.release(except_rows="node-4-1")
+@pytest.mark.parametrize(
+    ("scope", "ranks", "node_size"), [("node", 4, 1), ("node", 4, 2), ("world", 2, 1)]
+)
 @pytest.mark.parametrize("package", ["lightning", "accelerate"])
 def test_the_real_package_trains(package: str, scope: str, ranks: int, node_size: int) -> None:
     if importlib.util.find_spec(package) is None:

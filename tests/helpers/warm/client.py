@@ -16,7 +16,7 @@ PASSED_ON = ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SI
 
 def twin() -> int:
     """0, 1, 1, 0, …: ranks of a node of two differ, and so do their peers in the next node."""
-    names = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "GOSSIP_HVD_NODE")
+    names = ("OMPI_COMM_WORLD_RANK", "PMI_RANK", "RANK", "GOSSIP_HVD_NODE")
     numbers = (os.environ.get(name, "") for name in names)
     return sum(int(number).bit_count() for number in numbers if number.isdecimal()) % 2
 
