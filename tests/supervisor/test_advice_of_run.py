@@ -44,11 +44,11 @@ def follow(folder, libraries, launchers, hidden, *flags):
     return found
 
 
-def assert_one_training(results, steps, repeated=0):
+def assert_one_training(results, steps):
     assert len({one["weights"] for one in results}) == 1
-    for number, epoch in enumerate(zip(*(one["epochs"] for one in results), strict=True)):
+    for epoch in zip(*(one["epochs"] for one in results), strict=True):
         rows = [row for batches in epoch for batch in batches for row in batch]
-        assert (sorted(set(rows)), len(rows)) == (ROWS, len(ROWS) + (0 if number else repeated))
+        assert sorted(rows) == ROWS
         assert {len(batches) for batches in epoch} == {steps}
 
 
@@ -69,7 +69,7 @@ def test_on_machines_with_two_processes_and_one_and_dividing_twice_is_refused(tm
 def test_with_the_same_batch_the_steps_are_those_of_one_machine(tmp_path):
     found = follow(tmp_path, LIBRARIES, [[sys.executable]] * 2, FOR_TORCH, "--same-batch")
     for library in LIBRARIES:
-        assert_one_training(found[library], steps=12, repeated=8)  # in two whole steps
+        assert_one_training(found[library], steps=12)  # On CPUs no step is computed whole.
     for output in tmp_path.glob("*/output-*"):
         for warning in ("mean over independent rows", "moving average"):
             assert output.read_text().count(warning) == len(LIBRARIES)
