@@ -160,6 +160,7 @@ def test_methods_give_the_weights_and_bytes_of_the_unsharded_run(me: Rank):
 
 
 @pytest.mark.extended
+@pytest.mark.slow_link
 @fsdp2
 @on_ranks(NODES)
 def test_shards_are_sent_during_backward(me: Rank):

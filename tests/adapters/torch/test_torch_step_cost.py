@@ -243,6 +243,7 @@ def test_a_small_late_gradient_that_holds_back_its_bucket_is_reported(rank: Rank
 
 
 @pytest.mark.extended
+@pytest.mark.slow_link
 @on_ranks([Job(2)])
 def test_a_hook_may_offload_gradients_that_have_yet_to_be_predicted(rank: Rank) -> None:
     def train(timing):
