@@ -23,7 +23,7 @@ from gpu.stand_in import LazyStream
 aten = torch.ops.aten
 READS = (aten._local_scalar_dense.default, aten.equal.default, aten.allclose.default)
 CASES = [{}, {"method": "allreduce"}, {"timing": "blocking"}, {"timing": "delayed"}]
-LAYERS, WIDTH, STEPS = 107, 32, 4
+LAYERS, WIDTH, STEPS = 107, 48, 4
 """The model has 214 variables, as ResNet-50."""
 
 
