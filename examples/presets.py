@@ -136,7 +136,8 @@ def gossip_options(args: argparse.Namespace, warm_up: int, of_paper: bool = True
 
 def note_two_nodes(args: argparse.Namespace, nodes: int) -> None:
     """Say that two nodes cannot show how methods of gossip differ."""
-    if nodes == 2 and args.method in ("crossover", "gossip", "gossip_pga", "gossip_aga"):
+    method = args.method or ("crossover" if args.recipe == "auto" else None)
+    if nodes == 2 and method in ("crossover", "gossip", "gossip_pga", "gossip_aga"):
         print(
             "Note: this job has two nodes, between which every round of gossip is the exact "
             "mean. So the choice of peers and the periodic averages of Gossip-PGA and -AGA change "

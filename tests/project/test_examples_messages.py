@@ -110,7 +110,14 @@ def test_seed_and_recipe_reach_the_library_and_name_the_run(options, gossip, fol
 
 
 @pytest.mark.parametrize(
-    ("options", "nodes", "noted"), [("", 2, True), ("", 4, False), ("--method allreduce", 2, False)]
+    ("options", "nodes", "noted"),
+    [
+        ("", 2, True),
+        ("", 4, False),
+        ("--method allreduce", 2, False),
+        ("--recipe auto", 2, True),
+        ("--recipe sparse", 2, False),
+    ],
 )
 def test_two_nodes_are_said_to_show_nothing(options, nodes, noted, monkeypatch, capsys):
     presets.note_two_nodes(parsed(monkeypatch, f"--paper pga {options}"), nodes)
