@@ -33,7 +33,7 @@ from gossip_hvd.tensorflow.keras.nesting import variables_of
 
 SIBLINGS = Job(3, "node", 2)
 PAIR = Job(2)
-WIDTH, STEPS = 130, 6
+WIDTH, STEPS = 184, 6
 """A square kernel of this width fills a bucket."""
 
 LOSS = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
