@@ -36,7 +36,9 @@ def test_fault(fault: Fault, seen: dict[str, Seen]) -> None:
 
 
 def test_only_new_shared_memory_of_an_ended_process_is_a_leak(tmp_path):
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process:
+    command = ["sh", "-c", "echo; read line"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()  # Until it runs, it may have no command line.
         # Another program left this file long ago, and the process has inherited its number.
         (tmp_path / f"torch_{process.pid}_1_0").touch()
         before = torch_memory(tmp_path)
