@@ -137,7 +137,7 @@ papers: setup  ## train a small ResNet by Horovod and by the papers' methods; ta
 headline: setup  ## time whole runs on two hosts, against one machine and rivals; takes hours; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.headline $(ARGS)
 
-results: setup  ## measure the other times in docs/results.md, and write its tables; needs root; ARGS=
+results: setup  ## measure the other times in docs/reference/results.md, and write its tables; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.figures $(ARGS)
 
 matrix:  ## build and try other versions, one combination after the other; ARGS="stacks newest"

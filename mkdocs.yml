@@ -50,43 +50,46 @@ plugins:
             show_source: false
             show_bases: false
 
+not_in_nav: /*.md  # pages that only point on, for the messages of released versions
+
 nav:
   - Home: index.md
-  - First steps:
-      - getting-started.md
+  - Guide:
+      - guide/first-run.md
       - examples/README.md
-      - two-machines.md
-      - troubleshooting.md
+      - guide/anywhere.md
+      - reference/troubleshooting.md
   - "Reference: your script":
-      - from-ddp.md
-      - integrations.md
-      - run.md
-      - same-batch.md
-      - pytorch.md
-      - keras.md
-      - horovod.md
+      - reference/from-ddp.md
+      - reference/integrations.md
+      - reference/run.md
+      - reference/same-batch.md
+      - reference/pytorch.md
+      - reference/keras.md
+      - reference/horovod.md
   - "Reference: options":
-      - choosing.md
-      - methods.md
-      - results.md
+      - reference/choosing.md
+      - reference/methods.md
+      - reference/results.md
   - "Reference: running a job":
-      - clusters.md
-      - fault-tolerance.md
-      - checkpoints.md
-      - observing.md
+      - reference/clusters.md
+      - reference/fault-tolerance.md
+      - reference/checkpoints.md
+      - reference/observing.md
   - "Reference: looking things up":
-      - messages.md
-      - compatibility.md
-      - glossary.md
+      - reference/messages.md
+      - reference/installing.md
+      - reference/compatibility.md
+      - reference/glossary.md
   - API reference:
-      - api/torch.md
-      - api/keras.md
-      - api/tensorflow.md
-      - api/integrations.md
-      - api/methods.md
-      - api/topology.md
-      - api/analysis.md
-      - api/errors.md
+      - reference/api/torch.md
+      - reference/api/keras.md
+      - reference/api/tensorflow.md
+      - reference/api/integrations.md
+      - reference/api/methods.md
+      - reference/api/topology.md
+      - reference/api/analysis.md
+      - reference/api/errors.md
   - Project:
       - CHANGELOG.md
       - benchmarks/README.md

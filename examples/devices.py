@@ -12,7 +12,7 @@ from gossip_hvd.info.launch import gpus
 TOO_SMALL = "this example's model is so small that it always trains on the CPU"
 REMEDIES = {
     "PyTorch": "install one that has, and rebuild Horovod",
-    "TensorFlow": 'see docs/getting-started.md, "Keras on a GPU"',
+    "TensorFlow": 'see docs/reference/installing.md, "Keras on a GPU"',
 }
 """For a build without CUDA. Installing TensorFlow's CUDA libraries would overwrite PyTorch's."""
 

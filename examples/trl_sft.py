@@ -1,7 +1,7 @@
 """Fine-tunes a pretrained language model with LoRA and TRL's SFTTrainer, on several machines.
 
 It needs `pip install trl peft`. Type this on each machine, with the first machine's address, as
-docs/two-machines.md explains:
+docs/guide/anywhere.md explains:
 
     gossip_hvd run --meet a.example:29500 --same-batch -- python examples/trl_sft.py
 

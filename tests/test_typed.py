@@ -188,7 +188,7 @@ def test_the_version(capsys: pytest.CaptureFixture[str]) -> None:
 
 @pytest.mark.prose
 def test_the_manual_lists_every_variable_with_its_default() -> None:
-    page = (Path(__file__).parents[1] / "docs" / "clusters.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[1] / "docs/reference/clusters.md").read_text(encoding="utf-8")
     listed = dict(re.findall(rf"^\| `{PREFIX}(\w+)` \| (.*?) \|", page, re.MULTILINE))
     assert listed.keys() == VARIABLES.keys()
     for name, text in listed.items():

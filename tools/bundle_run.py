@@ -53,7 +53,7 @@ def main():
         if found != made_for[what]:
             sys.exit(
                 f"This bundle is for {what} {made_for[what]}, and {sys.executable} has {found}. "
-                "Start it with another Python, or make another bundle: see docs/pytorch.md."
+                "Start it with another Python, or make another bundle: see tools/README.md."
             )
     install()
     print(f"Installed. For your own programs: . {VENV / 'bin' / 'activate'}", flush=True)

@@ -31,9 +31,9 @@ def target_of(link: re.Match[str], page: str) -> str:
 
 def _boost(path: str) -> float:
     """A page's weight in the search: messages first, then the manual, then all else."""
-    if path in ("docs/troubleshooting.md", "docs/messages.md"):
+    if path in ("docs/reference/troubleshooting.md", "docs/reference/messages.md"):
         return 3
-    return 2 if posixpath.dirname(path) == "docs" else 0.5
+    return 2 if posixpath.dirname(path) in ("docs/guide", "docs/reference") else 0.5
 
 
 def on_files(files: Files, config: Any) -> Files:

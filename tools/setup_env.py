@@ -163,7 +163,7 @@ def forecast(choices: Choices) -> str:
     lines = [f"Once only: about {minutes} min on two cores, and {gigabytes:.1f} GB of downloads."]
     if "torch" in missing:
         lines.append("If pip takes PyTorch's CUDA build, as from its default index: 3 GB, and")
-        lines.append("several minutes more. For the CPU build see docs/getting-started.md.")
+        lines.append("several minutes more. For the CPU build see docs/reference/installing.md.")
     if "tensorflow" in missing and choices.wants_gpu_tensorflow:
         lines.append("TensorFlow's GPU build is 3 GB more, if it can be installed.")
     if change:

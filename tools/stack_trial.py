@@ -168,7 +168,7 @@ class User:
         """The manual's script on two ranks; without PyTorch, Horovod's example for Keras."""
         script = self.folder / "train.py"
         if stack.torch:
-            page = (PROJECT / "docs" / "getting-started.md").read_text(encoding="utf-8")
+            page = (PROJECT / "docs/guide/first-run.md").read_text(encoding="utf-8")
             script.write_text(page.split("```python\n")[1].partition("```")[0], encoding="utf-8")
         else:
             shutil.copy(PROJECT / "examples" / "migrate" / "keras_after.py", script)

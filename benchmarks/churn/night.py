@@ -2,7 +2,7 @@
 
     python -m benchmarks.churn.night [--short]
 
-Each host runs the command of docs/two-machines.md in a terminal, and b is behind NAT. Only the
+Each host runs the command of docs/guide/anywhere.md in a terminal, and b is behind NAT. Only the
 hung-up command is typed again. An undisturbed pair trains at the same time, for the loss to compare
 with. It needs root, nftables and transformers.
 """

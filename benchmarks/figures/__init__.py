@@ -1,1 +1,1 @@
-"""The one command that measures every time in docs/results.md, and writes its tables and plots."""
+"""The one command that measures the times of the manual, and writes its tables and plots."""

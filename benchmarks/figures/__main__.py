@@ -1,4 +1,4 @@
-"""Measures the step times and other costs in docs/results.md, and writes all tables and plots.
+"""Measures the step times and other costs in the manual's Results, and writes all tables and plots.
 
     python -m benchmarks.figures                 # about an hour on two idle cores; root, 16 GB
     python -m benchmarks.figures --only sites    # one part again

@@ -128,7 +128,7 @@ def headline() -> str:
         f"between them fine-tune distilgpt2, which has {whole[0].run['weights'] / 1e6:.0f} million "
         f"weights, **{speedup(lora):.1f} times as fast as one machine with LoRA, and "
         f"{speedup(whole):.1f} times with all weights** "
-        "([figures and losses](docs/results.md#one-configuration-on-two-hosts)).\n"
+        "([figures and losses](docs/reference/results.md#one-configuration-on-two-hosts)).\n"
     )
 
 

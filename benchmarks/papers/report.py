@@ -88,7 +88,7 @@ def sentence() -> str:
         f"Crossover-SGD gets {near} of {100 * theirs.accuracy[-1]:.1f} % **{verdicts[0]}** if "
         f"both send float32, and {verdicts[1]} in 16 bits, on the mean curve of {len(ours.runs)} "
         f"seeds, of which {missed[0]} never got there in float32, and {missed[1]} in 16 bits "
-        "([all methods and seeds](docs/results.md#the-papers-methods-against-horovod)).\n"
+        "([all methods and seeds](docs/reference/results.md#the-papers-methods-against-horovod)).\n"
     )
 
 

@@ -119,10 +119,10 @@ ACCURATE = Priced(
     title="Accuracy against bits",
     about="64 nodes with batches of 16 images take 600 steps, all with the learning rate that is "
     "best for all-reduce. *Accurate* and *decentralized* are "
-    "[the recipes](../../docs/choosing.md#recipes), "
+    "[the recipes](../../docs/reference/choosing.md#recipes), "
     "which were chosen with other seeds. The first is a rounded all-reduce, which under AWC waits "
     "for a small part of the mean only; the second is gossip. *Rotated* is "
-    "[`rotated_allreduce`](../../docs/methods.md#rotated_allreduce). "
+    "[`rotated_allreduce`](../../docs/reference/methods.md#rotated_allreduce). "
     "Bits include scales, first rounds, and rows that travel again in full.",
     common=RECIPE.common,
     rate=RECIPE.rate,

@@ -109,7 +109,7 @@ OVERLAP_ADAMW = replace(
 ROTATED_ADAMW = replace(
     FOUR_NODES,
     title="Two bits with AdamW",
-    about="The same with [`rotated_allreduce`](../../docs/methods.md#rotated_allreduce).",
+    about="The same with [`rotated_allreduce`](../../docs/reference/methods.md#rotated_allreduce).",
     methods={ALLREDUCE: BOTH[ALLREDUCE], ROTATED: TWO_BITS},
     claims=same_loss("4 nodes", of=ROTATED),
 )

@@ -100,7 +100,8 @@ LATE = Late(
     "all-reduce the mean gradient arrives one step late, except for the biases and, in each "
     "matrix, a few directions: those of its inputs in which earlier gradients were largest. With "
     "four directions a step waits for 210 of 6,634 values. This is a model in float32; "
-    "[`split_allreduce`](../../docs/methods.md#split_allreduce) is the method that is built on it.",
+    "[`split_allreduce`](../../docs/reference/methods.md#split_allreduce) "
+    "is the method that is built on it.",
     common=RECIPE.common,
     rate=RECIPE.rate,
     tuning=RECIPE.tuning,

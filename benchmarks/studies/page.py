@@ -43,8 +43,8 @@ with a number that was fixed beforehand."""
 
 HEAD = """# Studies
 
-The evidence behind [Results](../../docs/results.md#accuracy): one table for each question, \
-followed by the settings of its studies.
+The evidence behind [Results](../../docs/reference/results.md#accuracy): one table for each \
+question, followed by the settings of its studies.
 
 ```sh
 python -m benchmarks.studies run NAME --at-once 2    # makes the runs that a study still needs
@@ -58,13 +58,14 @@ if it is false in all of it, and is **not resolved** otherwise.
 - Methods are compared seed by seed, with the same data, order and first weights. The intervals \
 use Student's t distribution, and are not corrected for the number of claims: if the true \
 difference is zero, one interval in twenty does not contain it.
-- Training is [simulated](../../docs/methods.md#simulation), with the bits of a real job; only the \
+- Training is [simulated](../../docs/reference/methods.md#simulation), \
+with the bits of a real job; only the \
 last question has real ranks. The task is small: usually Fashion-MNIST at 14 × 14 pixels, \
 scored by the merged model's test accuracy. ResNet-50 on ImageNet may behave differently.
 - Unless a study says otherwise, each method has its best learning rate, found with three other \
 seeds (ten with 64 nodes) by doubling and halving. The optimizer is SGD with momentum 0.9 and \
 cosine decay.
-- ATC is [blocking timing](../../docs/choosing.md#timing), and AWC delayed timing.
+- ATC is [blocking timing](../../docs/reference/choosing.md#timing), and AWC delayed timing.
 """
 
 

@@ -2,7 +2,7 @@
 #     kubectl apply -f examples/clusters/mpijob.yaml
 #     until kubectl logs -f job/gossip-launcher; do sleep 5; done
 # The operator creates that Job only when all workers are ready, so the first tries fail.
-# The image is that of the project's Dockerfile with openssh-server: see docs/clusters.md.
+# The image is that of the project's Dockerfile with openssh-server: see docs/reference/clusters.md.
 apiVersion: kubeflow.org/v2beta1
 kind: MPIJob
 metadata:

@@ -9,7 +9,7 @@
 #SBATCH --mem-per-cpu=2G
 #SBATCH --time=01:00:00
 
-# Hosts and ranks are Slurm's, and MPI chooses the network. For InfiniBand, see docs/clusters.md.
+# Hosts and ranks are Slurm's, and MPI chooses the network. For InfiniBand, see docs/reference/clusters.md.
 cores=${SLURM_CPUS_PER_TASK:-1}
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-$cores}
 export GOSSIP_HVD_RECORD_DIR=${GOSSIP_HVD_RECORD_DIR:-records-$SLURM_JOB_ID}   # if the job fails

@@ -22,7 +22,7 @@ from gossip_hvd.job.agreement import Gatherer, gather_values
 
 ADVICE = (
     "Copy the newest checkpoint to all machines, or resume in a way that finds the furthest one "
-    "(docs/checkpoints.md), without a broadcast after loading."
+    "(docs/reference/checkpoints.md), without a broadcast after loading."
 )
 
 

@@ -195,7 +195,7 @@ class Verdict:
         if job.pcie is None:
             return f"{host}."
         if self.situation.keras or not self.situation.best.row.method.needs.shared:
-            return f"{host}. GPU memory is not counted; see docs/pytorch.md#gpus."
+            return f"{host}. GPU memory is not counted; see docs/reference/pytorch.md#gpus."
         copies = in_words(offloading_seconds(job))
         return (
             f"{host}, and under 1 GB of GPU memory. The host's part moves to a GPU that has room. "

@@ -90,7 +90,7 @@ def _needs_torch(what: str) -> Iterator[None]:
     except ImportError as error:
         raise ConfigError(
             f"{what} needs PyTorch and Horovod ({error}): run `make setup`, or see "
-            "docs/getting-started.md."
+            "docs/reference/installing.md."
         ) from None
 
 

@@ -196,7 +196,7 @@ def horovod_build() -> dict[str, Any]:
 def horovod_lines(built: dict[str, Any]) -> list[str]:
     """The result of ``horovod_build`` as text; says if it was built for another version."""
     if not built:
-        return ["is not installed: make setup builds it, or the recipe in docs/getting-started.md"]
+        return ["is not installed: make setup builds it, or see docs/reference/installing.md"]
     lines = [f"in {built['folder']}"]
     for name, one in built["frameworks"].items():
         same = one["built"].partition("+")[0] == one["installed"].partition("+")[0]

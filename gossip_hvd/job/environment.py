@@ -179,7 +179,7 @@ def refuse_other_launchers(size: int) -> None:
     problem = f"{name}={os.environ[name]}, and MPI knows one rank: ranks were started by"
     for module, advice in GLOO_LAUNCHERS.items():
         if name == "HOROVOD_SIZE" and module in sys.modules:
-            raise ConfigError(f'{problem} {advice} (docs/clusters.md, "Ray and Spark").')
+            raise ConfigError(f'{problem} {advice} (docs/reference/clusters.md, "Ray and Spark").')
     raise ConfigError(
         f"{problem} {LAUNCHERS[name]}, or that variable is left over. Start them with "
         "horovodrun --mpi or mpirun, that of the MPI which `python -m gossip_hvd info` names."

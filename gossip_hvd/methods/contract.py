@@ -16,7 +16,8 @@ The calls in one training step (rounds whose ``when`` is ``"reduction"`` run bet
     8  end_step                                 whole slots
 
 One rule says what becomes of a method's state when weights change from outside; the engine keeps
-it, and a method needs no code for it (docs/methods.md, "When weights change from outside"):
+it, and a method needs no code for it
+(docs/reference/methods.md, "When weights change from outside"):
 
     the nodes are made equal     an average or a broadcast. Anchors and outer momentum go on:
                                  ``apply`` gets the new weights by the rule "mean" or "copy", and

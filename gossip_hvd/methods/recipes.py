@@ -14,7 +14,7 @@ with ``timing="awc"`` for a small part of it.
 
 ``"sparse"`` is for the slowest links: ``sparse.py``, hidden behind the next step.
 
-docs/results.md has the results.
+docs/reference/results.md has the results.
 """
 
 from __future__ import annotations

@@ -31,5 +31,5 @@ class TensorFlowGpus:
             )
         return (
             f"TensorFlow {tf.__version__} is built for the CPU, so Keras trains there: set "
-            'KERAS_BACKEND=torch, or see docs/getting-started.md, "Keras on a GPU"'
+            'KERAS_BACKEND=torch, or see docs/reference/installing.md, "Keras on a GPU"'
         )

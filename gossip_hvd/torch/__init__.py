@@ -43,7 +43,7 @@ def __getattr__(name: str) -> Any:
         if not find_spec("horovod"):
             raise ModuleNotFoundError(
                 f"{__name__}.{name} needs Horovod, which is not installed. Under torchrun use "
-                "gossip_hvd.torch.ddp and torch.distributed: see docs/from-ddp.md.",
+                "gossip_hvd.torch.ddp and torch.distributed: see docs/reference/from-ddp.md.",
                 name="horovod",
             )
         names = import_module(f"{__name__}.horovod_api.names")

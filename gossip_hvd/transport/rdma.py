@@ -47,7 +47,7 @@ def unused_rdma_warning(connections: Sequence[tuple[str, str]], *, over_mpi: boo
     )
     return (
         f"weights travel between machines over TCP, although the RDMA device {devices[0].name} is "
-        f'active. {remedy}. See docs/clusters.md, "InfiniBand".'
+        f'active. {remedy}. See docs/reference/clusters.md, "InfiniBand".'
     )
 
 

@@ -53,8 +53,12 @@ def engine_of(method: Any, timing: str = "atc", nodes: int = 2) -> Any:
 @pytest.mark.prose
 def test_the_manual_has_todays_tables() -> None:
     assert not list(tables.outdated()), "run: python tools/tables.py"
-    assert tables.choices() in (tables.ROOT / "docs/choosing.md").read_text(encoding="utf-8")
-    assert tables.features() in (tables.ROOT / "docs/choosing.md").read_text(encoding="utf-8")
+    assert tables.choices() in (tables.ROOT / "docs/reference/choosing.md").read_text(
+        encoding="utf-8"
+    )
+    assert tables.features() in (tables.ROOT / "docs/reference/choosing.md").read_text(
+        encoding="utf-8"
+    )
 
 
 def test_a_table_is_written_between_its_markers_only() -> None:

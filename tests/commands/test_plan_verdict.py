@@ -40,7 +40,7 @@ def flowing(text):
 
 @pytest.mark.prose
 def test_two_machines_shows_what_plan_prints_first(plan):
-    page = (ROOT / "docs" / "two-machines.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/guide/anywhere.md").read_text(encoding="utf-8")
     words, shown = re.search(
         r"(?s)\ngossip_hvd plan (.*?)\n```\n\n```text\n(.*?)```", page
     ).groups()

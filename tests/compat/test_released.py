@@ -111,7 +111,7 @@ def test_observed_runs_and_measured_clusters_are_read(
 
 @pytest.mark.prose
 def test_the_table_of_formats_has_todays_versions() -> None:
-    page = (Path(__file__).parents[2] / "docs/compatibility.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/compatibility.md").read_text()
     formats = {
         "checkpoint": manifest,
         "gossip state": state,

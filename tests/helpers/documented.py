@@ -163,7 +163,7 @@ def documented(adapter: str) -> list[Documented]:
 
 def members_of_gossip(but: str) -> set[str]:
     """What the manual lists for ``optimizer.gossip``, without the rows of one framework."""
-    page = (Path(__file__).parents[2] / "docs" / "methods.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/reference/methods.md").read_text()
     section = page.partition("## optimizer.gossip")[2].partition("\n## ")[0]
     rows = re.findall(r"(?m)^\|([^|]*)\|([^|]*)", section)
     return {name for names, who in rows if but not in who for name in re.findall(r"`(\w+)", names)}

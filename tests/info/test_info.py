@@ -75,7 +75,7 @@ def test_a_horovod_built_for_another_version_is_named(monkeypatch: pytest.Monkey
     lines = reports.horovod_lines(reports.horovod_build())
     assert any("; 2.99.0 is installed: build Horovod anew" in line for line in lines)
     assert reports.horovod_lines({}) == [
-        "is not installed: make setup builds it, or the recipe in docs/getting-started.md"
+        "is not installed: make setup builds it, or see docs/reference/installing.md"
     ]
 
 

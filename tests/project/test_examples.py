@@ -82,7 +82,7 @@ def test_the_digits_example_learns_under_awc_in_scope_world(tmp_path: Path) -> N
 
 
 def test_the_script_of_getting_started_gossips_and_learns(tmp_path: Path) -> None:
-    page = (EXAMPLES.parent / "docs" / "getting-started.md").read_text(encoding="utf-8")
+    page = (EXAMPLES.parent / "docs/guide/first-run.md").read_text(encoding="utf-8")
     section = page.partition("## A whole script")[2].partition("\n## ")[0]
     (script,) = re.findall(r"^```python\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
     (command,) = re.findall(r"^horovodrun -np \d+ python \S+", section, re.MULTILINE)

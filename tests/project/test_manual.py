@@ -10,7 +10,7 @@ import pytest
 pytestmark = pytest.mark.prose
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted((ROOT / "docs").glob("*.md"))
+PAGES = sorted(ROOT.glob("docs/*/*.md"))
 DOCUMENTS = [
     *ROOT.glob("*.md"),
     *ROOT.glob("docs/**/*.md"),
@@ -31,6 +31,21 @@ NO_STRINGS = {
     "unknown environment variable",
 }
 """Messages of Horovod, mpi4py and Open MPI, and one that is put together from two strings."""
+
+NAMED_BY_RELEASES = {
+    "checkpoints.md": ["values"],
+    "clusters.md": ["slurm", "ray-and-spark", "infiniband"],
+    "drop_in.md": [],
+    "from-ddp.md": [],
+    "getting-started.md": ["keras-on-a-gpu"],
+    "install.md": [],
+    "integrations.md": [],
+    "methods.md": ["when-weights-change-from-outside"],
+    "pytorch.md": ["gpus"],
+    "results.md": [],
+    "studies.md": [],
+}
+"""The pages of docs/ that messages and docstrings of released versions name, with the headings."""
 
 
 def prose(path):
@@ -79,12 +94,22 @@ def test_messages_and_docstrings_name_pages_that_exist():
     for source in SOURCES:
         text = source.read_text(encoding="utf-8")
         for path, title in re.findall(r'\b(docs/[\w/-]+\.md)(?:, "([\w ]+)")?', text):
-            assert (ROOT / path).is_file(), f"{source}: {path}"
+            assert ROOT / path in PAGES, f"{source}: {path}"
             assert not title or title.lower().replace(" ", "-") in anchors(ROOT / path), source
 
 
+def test_pages_that_released_versions_name_point_to_the_manual():
+    assert {page.name for page in ROOT.glob("docs/*.md")} == set(NAMED_BY_RELEASES)
+    for name, headings in NAMED_BY_RELEASES.items():
+        page = ROOT / "docs" / name
+        assert set(headings) <= anchors(page), name
+        assert len(links(page)) > len(headings), name
+
+
 def test_troubleshooting_quotes_the_real_messages():
-    pages = prose(ROOT / "docs" / "troubleshooting.md") + prose(ROOT / "docs" / "messages.md")
+    pages = prose(ROOT / "docs/reference/troubleshooting.md") + prose(
+        ROOT / "docs/reference/messages.md"
+    )
     cells = re.findall(r"(?m)^\| (.*?) \|", pages)
     quoted = {one for cell in cells for one in re.findall(r"`(.*?)`", cell)} - NO_STRINGS
     parts = {part.strip() for message in quoted for part in message.split("…")}

@@ -20,7 +20,7 @@ def run_of(entrant, seed, seconds, accuracy):
 def test_the_pages_show_the_stored_runs():
     assert not outdated(report.TABLES), "run: make results ARGS=--only"
     assert "<!-- table: papers_sentence -->" in (ROOT / "README.md").read_text()
-    assert "<!-- table: papers -->" in (ROOT / "docs" / "results.md").read_text()
+    assert "<!-- table: papers -->" in (ROOT / "docs/reference/results.md").read_text()
 
 
 def test_each_entrant_has_one_run_for_each_seed_with_the_defaults_on_a_clean_commit():

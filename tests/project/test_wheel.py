@@ -74,7 +74,7 @@ def test_the_wheel_requires_the_promised_packages_and_not_horovod(wheel: Path) -
 def test_the_wheel_has_urls_and_no_relative_link(wheel: Path) -> None:
     text = zipfile.ZipFile(wheel).read(f"gossip_hvd-{__version__}.dist-info/METADATA").decode()
     assert f"Project-URL: Source, {ADDRESS}\n" in text
-    assert f"]({ADDRESS}/blob/HEAD/docs/getting-started.md)" in text
+    assert f"]({ADDRESS}/blob/HEAD/docs/guide/first-run.md)" in text
     assert re.search(rf"!\[.*\]\({ADDRESS}/raw/HEAD/\S+\.png\)", text)
     assert re.findall(r"\]\((?!https://|#).*|me:secret", text) == []
 

@@ -33,7 +33,7 @@ PUBLIC = (
     *("gossip_hvd.tensorflow", "gossip_hvd.tensorflow.keras", "gossip_hvd.keras"),
     *(f"gossip_hvd.tensorflow.keras.{name}" for name in KERAS),
 )
-"""The public modules, as docs/compatibility.md lists them."""
+"""The public modules, as docs/reference/compatibility.md lists them."""
 
 SINGLE = {
     "ranks job.ranks": "rank size node nodes node_rank node_size barrier",

@@ -36,8 +36,10 @@ def test_two_machines_of_different_sizes_train(shape, tmp_path):
 
 
 def test_the_manuals_page_leads_from_two_containers_to_a_trained_model(tmp_path):
-    page = (ROOT / "docs" / "two-machines.md").read_text(encoding="utf-8")
-    script = (ROOT / "docs" / "from-ddp.md").read_text(encoding="utf-8").split("## A whole script")
+    page = (ROOT / "docs/guide/anywhere.md").read_text(encoding="utf-8")
+    script = (
+        (ROOT / "docs/reference/from-ddp.md").read_text(encoding="utf-8").split("## A whole script")
+    )
     (tmp_path / "train.py").write_text(re.findall(r"(?s)```python\n(.*?)```", script[1])[0])
     variables, *commands = re.findall(r"(?s)```sh\n(.*?)```", page.split("## Without `run`")[1])
     commands.append(re.findall(r"(?s)```sh\n(.*?)```", script[1])[0])

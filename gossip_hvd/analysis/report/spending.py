@@ -68,7 +68,7 @@ def suggestion(part: str, model: Mapping[str, Any], slow_rank: int | None, slow_
         return (
             f"Others wait for rank {slow_rank}, which is slow: look at its machine and its data. "
             "GOSSIP_HVD_SPEED or BalancedDataLoader gives a slower machine fewer samples (Keras: "
-            "weigh_by_samples); see docs/pytorch.md."
+            "weigh_by_samples); see docs/reference/pytorch.md."
         )
     if part == GRADIENTS:
         return "Try compression=hvd.Compression.fp16, or a larger backward_passes_per_step."

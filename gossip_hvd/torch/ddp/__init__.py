@@ -1,6 +1,6 @@
 """Gossip for a script with ``DistributedDataParallel``, without Horovod and MPI.
 
-See docs/from-ddp.md.
+See docs/reference/from-ddp.md.
 """
 
 from gossip_hvd.adapter.observing import observe

@@ -98,8 +98,9 @@ def broadcast_parameters(params: Tensors, root_rank: int) -> None:
 
     Ranks compare hashes first, and a tensor that is equal on all of them is not sent.
     During training, what other nodes have learned since their last exchange is lost. The method's
-    state goes on, unless the root's weights have been loaded or edited (see docs/methods.md).
-    Of a sharded tensor (DTensor), every node gets the shards of the root's node.
+    state goes on, unless the root's weights have been loaded or edited
+    (see docs/reference/methods.md). Of a sharded tensor (DTensor), every node gets the shards of
+    the root's node.
 
     Args:
         params: a ``state_dict()``, or an iterable of tensors or of (name, tensor). Names, shapes
@@ -149,8 +150,9 @@ def broadcast_optimizer_state(
 
     Raises:
         ConfigError: on every rank, for a value whose type could not be restored; the message names
-            its place in the state. See docs/checkpoints.md, "Values". Also if machines meet by
-            address, and another one has resumed its optimizer before training, but not the root.
+            its place in the state. See docs/reference/checkpoints.md, "Values". Also if machines
+            meet by address, and another one has resumed its optimizer before training, but not
+            the root.
 
     Example:
         >>> model = torch.nn.Linear(3, 2)

@@ -99,7 +99,7 @@ class FirstStep(Observer):
                     "nothing. A trainer that has made this wrapper (transformers.Trainer and "
                     "Accelerate do under mpirun) also divides the data among the ranks, again if "
                     "you have divided it. Train the model without the wrapper, or give the wrapper "
-                    "itself to attach; for trainers see docs/integrations.md.",
+                    "itself to attach; for trainers see docs/reference/integrations.md.",
                 )
 
 

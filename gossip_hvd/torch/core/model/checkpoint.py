@@ -5,7 +5,7 @@
     found = hvd.restore("run1", model=model, optimizer=optimizer)
     epoch = found.extra["epoch"] + 1 if found else 0
 
-See docs/checkpoints.md. Files are plain tensors and JSON; nothing is unpickled.
+See docs/reference/checkpoints.md. Files are plain tensors and JSON; nothing is unpickled.
 """
 
 from __future__ import annotations
@@ -95,7 +95,8 @@ def save_checkpoint(
         model: a model, or a dictionary of models by name.
         optimizer: an optimizer, distributed or not, or a dictionary of optimizers by name.
         extra: further values of this rank: tensors, numbers, strings, containers, enums,
-            dataclasses and others that keep their type. See docs/checkpoints.md, "Values".
+            dataclasses and others that keep their type.
+            See docs/reference/checkpoints.md, "Values".
         keep: how many complete checkpoints to keep.
         drain: whether to complete an exchange that is in flight, instead of saving it too.
 

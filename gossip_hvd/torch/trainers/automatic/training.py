@@ -146,7 +146,8 @@ class Training:
             say(
                 f"gossip_hvd: {others[0].name.removeprefix(PROBE)} has the same output folder, "
                 f"{folder}. Every machine writes its own checkpoints, so they may overwrite and "
-                'damage each other. Give each machine its own folder (docs/clusters.md, "Slurm").\n'
+                "damage each other. Give each machine its own folder "
+                '(docs/reference/clusters.md, "Slurm").\n'
             )
         for probe in others:  # It may be left over from a program that was killed.
             with suppress(OSError):
