@@ -27,8 +27,8 @@ from gossip_hvd.rendezvous.arrival import Arrival
 from gossip_hvd.rendezvous.connectivity import GRACE, cannot_connect
 from gossip_hvd.rendezvous.identity import (
     IDENTITY,
+    Admission,
     Identity,
-    reject_other_job,
     report_mixed_jobs,
     while_running,
 )
@@ -84,6 +84,7 @@ class Connector:
         self._closed = threading.Event()
         self._admitted: dict[int, tuple[Json, float]] = {}  # by id, an application and the time
         self._reported: set[str] = set()
+        self._admission = Admission()
         self._missing_since: dict[int, float] = {}
         self._asked_at = time.monotonic()
         links.exchange_beats()
@@ -207,7 +208,7 @@ class Connector:
         """Answer a new node or the launcher; the answer is empty if this rank cannot help now."""
         if "roster" in (earlier := self._answer_of_meeting(request) or {}):
             return earlier
-        if rejection := reject_other_job(self._identity(), request):
+        if rejection := self._admission.reject(self._identity(), request):
             return rejection
         with self._lock:
             if not self._serves:

@@ -19,7 +19,13 @@ from gossip_hvd.errors import ConfigError, GossipError
 from gossip_hvd.failures.output import say
 from gossip_hvd.quantities import counted
 from gossip_hvd.rendezvous.connectivity import require_connected
-from gossip_hvd.rendezvous.identity import IDENTITY, Identity, read_identity, report_mixed_jobs
+from gossip_hvd.rendezvous.identity import (
+    IDENTITY,
+    Identity,
+    read_identity,
+    report_mixed_jobs,
+    with_partners,
+)
 from gossip_hvd.rendezvous.meeting import Json, Meeting
 from gossip_hvd.rendezvous.port import NodeRanks, open_port
 from gossip_hvd.rendezvous.run_folder import TASK, current_run
@@ -238,8 +244,11 @@ def _begin(
     require_connected(links, names, names if has_met else (), seconds)
     if has_met and not ranks.rank and not current_run():  # ``run`` has named the machines.
         say(f"gossip_hvd: {describe_roster(roster, number)}\n")
-    if has_met and not ranks.rank:
-        report_mixed_jobs([one[IDENTITY] for one in roster])
+    if has_met:
+        identities = [one[IDENTITY] for one in roster]
+        application = application | {IDENTITY: with_partners(application[IDENTITY], identities)}
+        if not ranks.rank:
+            report_mixed_jobs(identities)
     return Arrival(links, nodes, has_met or bool(setting("NODE_RANKS")), application, addresses)
 
 

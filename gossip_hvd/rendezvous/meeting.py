@@ -23,7 +23,7 @@ from typing import Any
 from gossip_hvd.errors import ConfigError, GossipError, NoJobError
 from gossip_hvd.failures.output import say
 from gossip_hvd.failures.threads import start_thread
-from gossip_hvd.rendezvous.identity import IDENTITY, OTHER_JOB, SEPARATE_JOBS, reject_other_job
+from gossip_hvd.rendezvous.identity import EXPIRY, IDENTITY, OTHER_JOB, SEPARATE_JOBS, Admission
 from gossip_hvd.transport.sockets.channel import (
     Address,
     CallError,
@@ -41,9 +41,6 @@ ONLY_CHECKS = "only checks"
 
 INTERVAL, LONGEST_INTERVAL, BACKOFF = 0.3, 3.0, 1.3
 """Seconds between two calls of a waiting node, and their growth while the reply stays the same."""
-
-EXPIRY = 15.0
-"""Seconds without a call after which a node no longer counts as waiting."""
 
 FIRST_REPORT, REPORT_INTERVAL = 2.0, 60.0
 """Seconds after which a node says whom it waits for, and repeats it if nothing changes."""
@@ -96,6 +93,7 @@ class Meeting:
         self._last_arrival, self._invited_at = 0.0, -EXPIRY
         self._present, self._replies = [application["name"]], dict[Address, str]()
         self._refused: set[str] = set()
+        self._admission = Admission()
         server.answer = self._answer_own_job
 
     def wait(self, seconds: float) -> Json:
@@ -252,7 +250,7 @@ class Meeting:
     # Calls of others -------------------------------------------------------------------------
 
     def _answer_own_job(self, request: Mapping[str, Any]) -> Json:
-        return reject_other_job(self._own[IDENTITY], request) or self._answer(request)
+        return self._admission.reject(self._own[IDENTITY], request) or self._answer(request)
 
     def _answer(self, request: Mapping[str, Any]) -> Json:
         with self._lock:

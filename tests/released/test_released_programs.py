@@ -8,16 +8,20 @@ from importlib.util import find_spec
 import pytest
 from installed import needs
 from launch import run_cases
+from machines import Machines
 from ports import free_port
 from run_commands import RunMachines
 
 from gossip_hvd.job.environment import variables
 from gossip_hvd.rendezvous.identity import (
+    GRACE_PERIOD,
     IDENTITY,
+    Admission,
     read_identity,
     reject_other_job,
     report_mixed_jobs,
     while_running,
+    with_partners,
 )
 from released import HERE
 
@@ -78,6 +82,60 @@ def test_a_batch_job_takes_outside_machines_but_no_other_job(case):
 @pytest.mark.parametrize("job", [STEP, ALLOCATION])
 def test_a_spare_of_070_waits_while_the_job_has_no_place(job):
     assert not may_meet(while_running(slurm(*job), has_place=False), slurm(*SMALL))
+
+
+def admitted_at(ours, callers):
+    """The second at which a machine is first admitted; ``callers`` are those that call in each."""
+    now = 0
+    admission = Admission(lambda: now)
+    for now in range(0, 3600, 3):
+        if None in [admission.reject(ours, {IDENTITY: one}) for one in callers(now)]:
+            return now
+    return None
+
+
+def test_two_allocations_of_060_meet_if_neither_starts_all_machines():
+    ours, theirs = slurm(1, 2), slurm(2, 2, 0, 1)
+    assert "GOSSIP_HVD_JOB" in Admission().reject(ours, {IDENTITY: theirs})["other job"]
+    for job in (ours, while_running(slurm(*STEP), has_place=True)):
+        assert admitted_at(job, lambda _: [theirs]) == GRACE_PERIOD
+    running = while_running(with_partners(ours, [ours, theirs]), has_place=True)
+    assert may_meet(running, slurm(2, 2, 1, 1))  # It returns.
+    assert not may_meet(running, slurm(3, 2))
+
+
+def test_a_sweep_of_070_stays_apart_while_one_of_its_jobs_lacks_a_machine():
+    ours, first, second = slurm(1, 2, 0, 1), slurm(2, 2, 0, 1), slurm(2, 2, 1, 1)
+    assert admitted_at(ours, lambda now: [first, second] if now > 100 else [first]) is None
+    task = slurm(2, 2, 0, 2)
+    assert admitted_at(ours, lambda _: [task]) is None
+    assert admitted_at(slurm(*STEP), lambda _: [first]) is None
+    assert admitted_at(while_running(ours, has_place=False), lambda _: [first]) is None
+
+
+MEETS = """
+import os
+from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.job.bare import bare_job
+from gossip_hvd.rendezvous import identity
+identity.GRACE_PERIOD = 0.1
+with bare_job() as (world, _):
+    print("jobs", *sorted(gather_values(world, os.environ["SLURM_JOB_ID"], "test")), flush=True)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.slow
+def test_two_allocations_of_060_with_an_idle_host_each_start_one_job(tmp_path):
+    with Machines(tmp_path) as machines:
+
+        def start(job, **settings):
+            environ = {"SLURM_JOB_ID": job, "SLURM_JOB_NUM_NODES": "2"}
+            return machines.start(job, sys.executable, "-c", MEETS, environ=environ, **settings)
+
+        for machine in (start("1"), start("2", LISTEN=f"127.0.0.1:{free_port()}")):
+            assert machine.ends().lines("jobs") == ["jobs 1 2"]
+            assert "Slurm job 1 and Slurm job 2 train one model" in machine.text
 
 
 GROWS = """
