@@ -28,6 +28,8 @@ def observe(
     trace of them. ``GOSSIP_HVD_OBSERVE=FOLDER`` does the same without a change of the program. A
     second call ends the first observation.
 
+    If the disk is full or the callback raises an exception, training continues after one warning.
+
     Args:
         folder: where ranks write; files of an earlier run are replaced. None for no files.
         every: steps between two calls of ``callback``, and between two samples from which the

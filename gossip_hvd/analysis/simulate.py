@@ -56,7 +56,7 @@ class Simulation:
         timing: ``"blocking"`` (``"atc"``) exchanges after the local step, ``"delayed"`` (``"awc"``)
             during the next one. With ``"backward"``, ``train`` sends a prediction of the step
             during backward; without ``clip`` it has the values of ``"blocking"``.
-        staleness: with ``"delayed"``, how many rounds late an exchange may be merged.
+        staleness: with ``"delayed"``, how many rounds late an exchange may be applied.
         wire_dtype: ``"bfloat16"`` or ``"float16"`` to send 16-bit values; ``"int8"``, ``"int6"`` or
             ``"int4"`` to send weights in so many bits; None for the weights' own dtype.
         largest: bytes of the largest message.

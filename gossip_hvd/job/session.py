@@ -219,7 +219,8 @@ def on_terminate(callback: Callable[[], None]) -> None:
     same iteration of the training loop, call their functions, and exit with code 143. So a function
     may save a checkpoint together with the other ranks. An iteration is a pass of the innermost
     loop in which every optimizer steps, unless the program calls ``end_of_iteration``. The same
-    happens after ``request_stop``.
+    happens after ``request_stop``, and after SIGHUP unless the program handles or ignores that.
+    A ``tf.function`` that steps must be traced after this call.
 
     In a fault-tolerant job the functions run on all ranks too, but only the nodes that have
     received SIGTERM exit. The others train on.

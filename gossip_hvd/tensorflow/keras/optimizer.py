@@ -69,6 +69,9 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     Gradients are averaged over the ranks of a node, and weights are exchanged between nodes after
     the update.
 
+    By default, segments follow the variables' paths: ``conv2_block1_1_conv/kernel`` is in
+    ``conv2_block1``, and a layer outside a numbered block is a segment of its own.
+
     Args:
         optimizer: an optimizer of Keras 3 or Keras 2, or its name in the package ``keras``.
         name: a new name for the optimizer.

@@ -45,6 +45,14 @@ class DistributedSampler(data.DistributedSampler):  # type: ignore[type-arg]
         sample counts once in an epoch, and gradients are weighted by their samples, so the loss
         must be a mean over the batch. Call ``set_epoch`` on this sampler or on the result.
 
+        The result's ``steps`` is the number of optimizer steps in an epoch. Its ``begin_at(step)``
+        resumes within an epoch, and its ``endless(step)`` is the batch sampler of a loop that
+        counts steps. Keep the speeds when you resume, since they decide which samples a step has.
+
+        Use it for training only, because it counts backward passes to know which batch a gradient
+        belongs to. If ``backward_passes_per_step`` differs between the machines, create it before
+        you call ``attach``.
+
         Args:
             batch_size: the most samples of one forward pass on this rank.
             accumulation: how many batches this rank takes for one optimizer step. Divide the loss

@@ -38,6 +38,15 @@ def join(device: int = -1) -> int:
     ``OrderError``. In scope ``world``, ``join`` cannot follow both an optimizer that gossips and
     one that all-reduces.
 
+    A rank may fall at most 256 steps behind the others. It copies each step from the first rank of
+    its node that still has data, so ``GradScaler``, clipping and schedules work, but its own step
+    hooks do not run. Afterwards it also has the optimizer state and the learning rates of the rank
+    of its node that joined last. Broadcast any other state, such as a scheduler's, from the rank
+    that this call returns.
+
+    Keep a reference to your optimizers until the call returns. ``SyncBatchNorm`` would wait for
+    ranks that have joined, so with it the ranks of a node need equally many batches.
+
     Args:
         device: number of a GPU, as for Horovod's own ``join``; -1 for the CPU.
 

@@ -60,6 +60,9 @@ class GossipCheckpoint(Callback):
     ones. ``ModelCheckpoint``, ``EarlyStopping`` and ``ReduceLROnPlateau`` go on with their best
     values and their patience.
 
+    The state of your own callbacks is not saved. When a job resumes within an epoch, it skips the
+    finished batches, but callbacks still see them.
+
     On machines that meet by address, every machine keeps the checkpoints on its own disk, and all
     go on from the newest one that any of them has. There it also saves after SIGTERM and
     ``request_stop``, whatever ``on_terminate`` is, and the job goes on with the next batch.

@@ -91,6 +91,15 @@ class BalancedDataLoader(DataLoader[Any]):
     samples, so the loss must be a mean over the batch. Each loop is a new epoch, in which every
     sample counts once and all ranks have equally many batches.
 
+    Train on each batch before you fetch the next, because the loader sets the gradient's weight
+    when it hands out a batch. If the last batch is too short to give every rank a sample, a rank
+    without one still takes a step, with weight 0. Measured speeds first change the division after
+    12 batches, plus those that were prefetched; declared speeds keep runs repeatable.
+
+    To resume within an epoch, save ``state_dict()`` in a checkpoint's ``extra``, and pass it to
+    ``load_state_dict``. A loop that counts steps iterates over ``endless()``, and passes
+    ``loader=loader`` to ``gossip.steps``.
+
     Args:
         dataset: the whole data set, equal on all ranks, with a length and indices.
         batch_size: the samples of all ranks together in one batch.

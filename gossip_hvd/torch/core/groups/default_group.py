@@ -47,6 +47,11 @@ def init_process_group(on_resize: Callable[[], None] | None = None) -> None:
     needed. A group that the program initializes later replaces this one. Neither backend survives
     a lost node, so a fault-tolerant job gets a group that runs on the job's own operations.
 
+    So does a job whose hosts cannot connect to rank 0. The collectives of such a group block. It
+    refuses ``send``, ``recv``, bitwise reductions, background threads and, before PyTorch 2.13,
+    subgroups. Its rank and size follow the job, but data loaders keep their shards until you
+    rebuild them.
+
     Args:
         on_resize: called when a collective finds that nodes were lost or have joined.
 

@@ -34,6 +34,10 @@ class GossipAccelerator(HorovodAccelerator):
 
     ``save_model`` and ``save_state`` save rank 0's replica; all ranks must call them.
 
+    Prepare an optimizer with or after its model. Every rank reads all of an ``IterableDataset``,
+    and ``gather_for_metrics`` keeps the samples that pad its last batch. ``join_uneven_inputs``
+    ends with ``hvd.join``. ``LocalSGD`` and sharding plugins have no effect.
+
     Args:
         horovod_scope: argument of ``hvd.init``, which is called if that has not happened yet.
         node_size: argument of ``hvd.init``.

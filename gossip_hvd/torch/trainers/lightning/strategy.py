@@ -44,6 +44,10 @@ class Gossiping:
     Pass it to a ``Trainer`` as ``strategy`` under ``horovodrun``, where DDP is not wanted. It adds
     a ``GossipCallback``. Lightning creates its first three arguments itself.
 
+    Create it before anything that asks for the rank. Local rank r gets GPU r, or entry r of
+    ``devices``, and ``sync_batchnorm`` spans the node. Checkpoints hold whole tensors, also of a
+    sharded model. Give ``torch.compile`` the network inside your module, not the whole module.
+
     Args:
         accelerator: as for every strategy of Lightning.
         checkpoint_io: as for every strategy of Lightning.
