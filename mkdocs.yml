@@ -56,28 +56,33 @@ nav:
   - Home: index.md
   - Guide:
       - guide/first-run.md
-      - examples/README.md
+      - guide/pytorch.md
+      - guide/keras.md
+      - guide/fast.md
+      - guide/cluster.md
       - guide/anywhere.md
-      - reference/troubleshooting.md
   - "Reference: your script":
-      - reference/from-ddp.md
-      - reference/integrations.md
-      - reference/run.md
-      - reference/same-batch.md
       - reference/pytorch.md
       - reference/keras.md
       - reference/horovod.md
+      - reference/from-ddp.md
+      - reference/integrations.md
+      - examples/README.md
   - "Reference: options":
       - reference/choosing.md
       - reference/methods.md
       - reference/results.md
   - "Reference: running a job":
       - reference/clusters.md
-      - reference/fault-tolerance.md
       - reference/checkpoints.md
+      - reference/fault-tolerance.md
       - reference/observing.md
+      - reference/run.md
+      - reference/same-batch.md
+      - reference/meeting.md
   - "Reference: looking things up":
       - reference/messages.md
+      - reference/troubleshooting.md
       - reference/installing.md
       - reference/compatibility.md
       - reference/glossary.md

@@ -144,7 +144,8 @@ def printed_commands(text: str) -> list[list[str]]:
 def test_the_link_check_of_two_machines_and_every_command_that_it_prints(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    page = (ROOT / "docs/guide/anywhere.md").read_text(encoding="utf-8")
+    pages = "docs/guide/anywhere.md", "docs/reference/meeting.md"
+    page = "".join((ROOT / one).read_text(encoding="utf-8") for one in pages)
     blocks = "".join(re.findall(r"(?s)```sh\n(.*?)```", page))
     bench, *plans = sorted(one for one in printed_commands(blocks) if one[0] in ("bench", "plan"))
     with Machines(tmp_path) as machines:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
-import shlex
 from pathlib import Path
 
 import pytest
@@ -79,20 +77,3 @@ def test_the_digits_example_learns_under_awc_in_scope_world(tmp_path: Path) -> N
     assert line["merged_accuracy"] > 0.9
     assert line["replicas_accuracy"] > 0.9
     assert line["consensus_distance"] > 0
-
-
-def test_the_script_of_getting_started_gossips_and_learns(tmp_path: Path) -> None:
-    page = (EXAMPLES.parent / "docs/guide/first-run.md").read_text(encoding="utf-8")
-    section = page.partition("## A whole script")[2].partition("\n## ")[0]
-    (script,) = re.findall(r"^```python\n(.*?)^```", section, re.MULTILINE | re.DOTALL)
-    (command,) = re.findall(r"^horovodrun -np \d+ python \S+", section, re.MULTILINE)
-    launcher, _, ranks, _, name = shlex.split(command)
-    assert len(script.splitlines()) <= 30
-    (tmp_path / name).write_text(script, encoding="utf-8")
-
-    done = launch(tmp_path / name, int(ranks), launcher=launcher, limit=120)
-
-    assert (done.code, done.left) == (0, ()), done.text
-    distances = [float(one) for one in re.findall(r"distance ([\d.]+)", done.out)]
-    assert min(distances) > 0
-    assert float(re.findall(r"accuracy ([\d.]+)%", done.out)[0]) > 90, done.out

@@ -9,7 +9,7 @@ import pytest
 
 pytestmark = pytest.mark.prose
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted(ROOT.glob("docs/*/*.md"))
 DOCUMENTS = [
     *ROOT.glob("*.md"),
@@ -28,9 +28,8 @@ NO_STRINGS = {
     "HorovodInternalError",
     "libmpi.so",
     "Executable: none",
-    "unknown environment variable",
 }
-"""Messages of Horovod, mpi4py and Open MPI, and one that is put together from two strings."""
+"""Messages of Horovod, mpi4py and Open MPI."""
 
 NAMED_BY_RELEASES = {
     "checkpoints.md": ["values"],
@@ -85,8 +84,14 @@ def test_links_lead_to_files_and_headings(page):
         assert not anchor or anchor in anchors(target), f"{path}#{anchor}"
 
 
-def test_the_readme_links_to_every_page():
-    assert set(PAGES) <= {ROOT / path for path, _ in links(ROOT / "README.md")}
+def test_links_lead_from_the_readme_to_every_page():
+    reached, waiting = set(), [ROOT / "README.md"]
+    while waiting:
+        page = waiting.pop()
+        found = {(page.parent / path).resolve() for path, _ in links(page)} & set(PAGES)
+        waiting += found - reached
+        reached |= found
+    assert reached == set(PAGES)
     assert "the-manual" in anchors(ROOT / "README.md")  # setup.py links to it
 
 
@@ -113,5 +118,5 @@ def test_troubleshooting_quotes_the_real_messages():
     cells = re.findall(r"(?m)^\| (.*?) \|", pages)
     quoted = {one for cell in cells for one in re.findall(r"`(.*?)`", cell)} - NO_STRINGS
     parts = {part.strip() for message in quoted for part in message.split("…")}
-    assert len(parts) > 40
+    assert len(parts) > 25
     assert sorted(part for part in parts if part not in strings_of_the_package()) == []

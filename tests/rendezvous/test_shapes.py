@@ -36,7 +36,7 @@ def test_two_machines_of_different_sizes_train(shape, tmp_path):
 
 
 def test_the_manuals_page_leads_from_two_containers_to_a_trained_model(tmp_path):
-    page = (ROOT / "docs/guide/anywhere.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/meeting.md").read_text(encoding="utf-8")
     script = (
         (ROOT / "docs/reference/from-ddp.md").read_text(encoding="utf-8").split("## A whole script")
     )
