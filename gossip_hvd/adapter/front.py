@@ -63,7 +63,7 @@ class Gossip(Rounds):
         return self._model.engine.layout
 
     def drain(self) -> None:
-        """Run all rounds that are due, and merge the exchange in flight; all ranks must call.
+        """Run all rounds that are due, and apply the exchange in flight; all ranks must call.
 
         Afterwards the weights do not change until the next step.
 
@@ -84,10 +84,10 @@ class Gossip(Rounds):
         Every rank saves its own, between two steps, together with model and optimizer. An exchange
         in flight is part of the state, so saving neither waits for other ranks nor changes the run.
         With ``staleness`` or ``on_node_loss="continue"`` all ranks must call, since the exchange is
-        merged first.
+        applied first.
 
         Args:
-            drain: merge the exchange in flight first; all ranks must call.
+            drain: apply the exchange in flight first; all ranks must call.
 
         Returns:
             Numbers, strings, lists, dictionaries and flat arrays of bytes.

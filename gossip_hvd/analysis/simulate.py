@@ -273,7 +273,7 @@ class Simulation:
         return {name: self.values(rank, name) for name in self._memories[rank]}
 
     def drain(self) -> None:
-        """Run all rounds that are due, and merge those in flight.
+        """Run all rounds that are due, and apply those in flight.
 
         Example:
             >>> from gossip_hvd.methods import Gossip

@@ -2,7 +2,7 @@
 
 Other code asks what a method declares, never its name or class: ``needs`` says what it keeps and
 exchanges, ``Stage.codec`` how a mean is quantized, ``when`` and ``overlaps`` when its round is
-merged, and ``standard_mixing`` whether the engine's own loops, the GPU and overlap with backward
+applied, and ``standard_mixing`` whether the engine's own loops, the GPU and overlap with backward
 apply. For examples of the optional functions see Gossip-AGA (``note``, ``observe``, ``finish``),
 CECA (``arrays``, ``begin``, ``message``), SGP (``before_step``, ``after_step``), DecentLaM
 (``when``), ``split_allreduce`` (``reducer``) and the sparse recipe (``tunes``).

@@ -45,7 +45,7 @@ class AllReduce(Method):
 
     @property
     def needs(self) -> Needs:
-        """The step needs the result, so nothing can be merged later."""
+        """The step needs the result, so nothing can be applied later."""
         return replace(NO_GOSSIP, timings=("atc",), writes=(GRADIENTS,), averages=(GRADIENTS,))
 
     @property

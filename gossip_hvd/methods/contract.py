@@ -456,7 +456,7 @@ class Method:
         return None
 
     def end_step(self, state: State, number: int, parts: Sequence[Slots]) -> None:
-        """Called after the local step and all rounds that were run or merged with it."""
+        """Called after the local step and all rounds that were run or applied with it."""
 
     def observe(self, state: State, number: int, context: Context) -> State:
         """The next state, from the reported numbers; called before the round is planned."""

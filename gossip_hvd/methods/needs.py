@@ -26,7 +26,7 @@ class Needs:
         loss: whether the loss must be reported before every round.
         rate: whether the learning rate must be reported before every round and every step.
         linear: whether a round is X ← W X and nothing else. Only then may a round be posted before
-            the last one has been merged, because its plan and messages do not depend on results.
+            the last one has been applied, because its plan and messages do not depend on results.
         no_scaler: whether its rounds mix gradients with those of some nodes. Then a loss scaler
             cannot be used: after an overflow, the nodes would have different scales.
         early_rate: whether its rounds use the step x ← x − γ g before it is taken. Then the rate γ

@@ -55,7 +55,7 @@ class PullState(OverState):
     """The state of ``Pull``.
 
     Attributes:
-        late: whether rounds are merged after the next local step.
+        late: whether rounds are applied after the next local step.
     """
 
     late: bool = False

@@ -38,7 +38,7 @@ class VectorSimulation:
         timing: ``"blocking"`` (``"atc"``) exchanges after the local step, ``"delayed"`` (``"awc"``)
             during the next one. ``"backward"`` sends a prediction of the step during backward;
             without ``clip`` it has the values of ``"blocking"``.
-        staleness: with ``"delayed"``, how many steps late an exchange is merged.
+        staleness: with ``"delayed"``, how many steps late an exchange is applied.
         wire_dtype: ``"bfloat16"`` or ``"float16"`` to send 16-bit values, ``"int8"``, ``"int6"`` or
             ``"int4"`` for fewer bits; None for the weights' own dtype.
         clock: counts the seconds that the steps would take on a cluster; None for no such time.
@@ -198,7 +198,7 @@ class VectorSimulation:
         self.rounds.follow("after_step")
 
     def drain(self) -> None:
-        """Run all rounds that are due, and merge those in flight.
+        """Run all rounds that are due, and apply those in flight.
 
         Example:
             >>> from gossip_hvd.methods import Gossip

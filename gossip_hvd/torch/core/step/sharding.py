@@ -43,7 +43,7 @@ Find = Callable[[str, torch.Tensor], torch.Tensor | None]
 def require_shardable(model: Model, op: object, copies: Sequence[str]) -> None:
     """Raise ConfigError for an option that a sharded model cannot have."""
     refused = {
-        "staleness: the ranks of a node would merge different rounds. Use timing='delayed' "
+        "staleness: the ranks of a node would apply different rounds. Use timing='delayed' "
         "without it": model.options.staleness,
         "op=hvd.Sum: PyTorch averages its gradients. Use hvd.Average, and scale the loss": op
         != horovod.Average,
