@@ -121,6 +121,10 @@ class EngineOptions:
         """The same options: none depends on the number of hosts; for older programs."""
         return self
 
+    def may_overlap(self, method: Method) -> bool:
+        """Return whether this timing and a method let rounds start during backward."""
+        return self.timing in (BACKWARD, AUTO) and not why_it_blocks(method)
+
     @property
     def largest(self) -> int:
         """Bytes of the largest message."""

@@ -13,14 +13,11 @@ from typing import Any, NamedTuple
 
 from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.trust import Trust
 from gossip_hvd.buffer.layout import FEWEST_BUCKETS, MIN_BUCKET, Chunk, Layout, bucket_bytes
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.engine.backward import SPIKE, why_it_blocks
-from gossip_hvd.engine.choice import AUTO
-from gossip_hvd.methods import Method
-from gossip_hvd.methods.plan import BACKWARD, GRADIENTS, WEIGHTS
+from gossip_hvd.engine.backward import SPIKE
+from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 
 LARGEST_BUCKET = 1 << 25
 """Bytes. This takes the place of ``MAX_BUCKET``, since a bucket costs more under Keras: a call from
@@ -35,17 +32,12 @@ def buckets_of(layout: Layout) -> list[range]:
     return layout.buckets(bucket_bytes(layout.nbytes, LARGEST_BUCKET), joins_segments=joins)
 
 
-def wants_overlap(method: Method, options: EngineOptions) -> bool:
-    """Return whether timing and method let rounds start during backward."""
-    return options.timing in (BACKWARD, AUTO) and not why_it_blocks(method)
-
-
 def can_overlap(model: Model) -> bool:
     """Return whether it is wanted, and more than a bias or the like follows the first bucket."""
     layout = model.engine.layout
     later = sum(field.nbytes for field in layout.fields[buckets_of(layout)[0].stop :])
     is_large = layout.nbytes >= MIN_BUCKET and 2 * later >= MIN_BUCKET
-    return is_large and wants_overlap(model.method, model.options)
+    return is_large and model.options.may_overlap(model.method)
 
 
 class UpdateRule(NamedTuple):

@@ -16,7 +16,7 @@ import keras
 import numpy as np
 
 from gossip_hvd.adapter.variables import VariablesTraining
-from gossip_hvd.adapter.variables_overlap import UpdateRule, wants_overlap
+from gossip_hvd.adapter.variables_overlap import UpdateRule
 from gossip_hvd.buffer.layout import MIN_BUCKET
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.tensorflow.keras.versions import version_of
@@ -88,7 +88,7 @@ def would_overlap(model: Any, training: VariablesTraining, rule: UpdateRule) -> 
     if max(current.cluster.node_sizes) > 1 or (training.model.delegated and current.world.size > 1):
         return True  # Horovod averages each gradient as soon as it exists.
     is_unpredicted = rule.needs_all_gradients and rule.unpredictable and not method.needs.replicated
-    is_wanted = wants_overlap(method, training.model.options)
+    is_wanted = training.model.options.may_overlap(method)
     return is_wanted and not (current.stays_alone or is_unpredicted)
 
 

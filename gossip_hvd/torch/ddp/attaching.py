@@ -32,7 +32,7 @@ from gossip_hvd.torch.core.model.broadcasting import broadcast_differing
 from gossip_hvd.torch.core.model.resuming import TorchLoopState, has_state
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.operations.backend import horovod
-from gossip_hvd.torch.core.reduction.reducers import ReductionOptions, may_overlap
+from gossip_hvd.torch.core.reduction.reducers import ReductionOptions
 from gossip_hvd.torch.core.step.distributing import distribute, named_of, require_plain
 from gossip_hvd.torch.core.step.events import trainings
 from gossip_hvd.torch.core.step.prediction import why_unpredicted
@@ -115,8 +115,8 @@ def attach(
     if current.sample_weight.wants_same_batch:
         options = for_same_batch(options)
     blocks = partial(why_unpredicted, type(optimizer), options.get("timing"))
-    chosen, engine, _ = choose(method, {**options}, blocks)
-    followers = [follower_of(one, overlaps=may_overlap(chosen, engine)) for one in wrappers]
+    chosen, settled, _ = choose(method, {**options}, blocks)
+    followers = [follower_of(one, overlaps=settled.may_overlap(chosen)) for one in wrappers]
     unused |= not followers or any(one.finds_unused for one in followers)
     first = FirstWeights(optimizer, len(wrappers))
     if current.own_job:

@@ -10,13 +10,8 @@ from typing import Any
 import torch
 
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.engine.backward import why_it_blocks
-from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Calls, Facts
-from gossip_hvd.methods import Method
-from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.torch.core.operations.backend import horovod, watched
 from gossip_hvd.torch.core.operations.precision import host_float64
 
@@ -39,11 +34,6 @@ class ReductionOptions:
         """What Horovod's ``allreduce`` is to compute, as its arguments."""
         factor = self.gradient_predivide_factor if self.op == horovod.Average else 1.0
         return {"op": self.op, "prescale_factor": 1.0 / factor, "postscale_factor": factor}
-
-
-def may_overlap(method: Method, options: EngineOptions) -> bool:
-    """Return whether rounds may start during backward."""
-    return options.timing in (BACKWARD, AUTO) and not why_it_blocks(method)
 
 
 class Reducers:
@@ -71,7 +61,7 @@ class Reducers:
         if model.delegated:
             self._ranks = range(session.world.size)
             self.process_set = horovod.global_process_set
-        self.overlaps = may_overlap(model.method, model.options) and not session.stays_alone
+        self.overlaps = model.options.may_overlap(model.method) and not session.stays_alone
         self.prefix, self.calls = model.key, Calls(f"{model.key} gradients")
         session.watch.activity.calls.add(self.calls)
 
