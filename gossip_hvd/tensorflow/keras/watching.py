@@ -277,6 +277,7 @@ def _enter_job(model: Any) -> bool:
         undo_split(model)
         if not would_overlap(model, training, optimizer._update_rule()):
             split(model)
+        split_if_compiled(model)  # Its ``train_step`` may ask for XLA itself.
     return True
 
 

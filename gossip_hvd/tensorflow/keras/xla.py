@@ -54,9 +54,16 @@ updates are compiled in every graph, also that of ``join``: a node's ranks must 
 
 
 def split_if_compiled(model: Any) -> None:
-    """Replace a model's ``jit_compile=True`` by a ``train_step`` that is compiled in parts."""
-    if keras.backend.backend() == "tensorflow" and model.jit_compile:
+    """Replace ``jit_compile=True``, of a model or its ``train_step``, by a step in parts."""
+    if keras.backend.backend() != "tensorflow":
+        return
+    if model.jit_compile or _asks_for_xla(model.train_step):
         split(model)
+
+
+def _asks_for_xla(function: Any) -> bool:
+    """Return whether it is a ``tf.function`` with ``jit_compile=True``."""
+    return bool(getattr(function, "_jit_compile", False))
 
 
 def split(model: Any) -> None:
@@ -66,7 +73,8 @@ def split(model: Any) -> None:
     model.train_function = function  # Keras 2 has dropped it, even one of the user.
     forget_train_function(model, "jit_compile")
     undo_split(model)
-    level = logging.INFO if compiles_automatically(model) else logging.WARNING
+    is_asked_for = _asks_for_xla(model.train_step) or not compiles_automatically(model)
+    level = logging.WARNING if is_asked_for else logging.INFO
     vars(model)["train_step"] = _split_step(model.train_step, version_of(model).major == 2, level)
 
 
@@ -123,11 +131,14 @@ def _compiled_call(function: Callable[[Any], Any], argument: Any, name: str) -> 
 def _split_step(whole: Callable[[Any], Any], autograph: bool, level: int) -> Any:
     """Return the ``train_step`` for ``split``; it logs at this level what stays uncompiled."""
     tf = import_module("tensorflow")
+    body: Any = whole
+    if _asks_for_xla(whole):  # It would compile the exchange too, so its code is traced anew.
+        body, autograph = body.python_function, body._autograph
 
     def converted(data: Any) -> Any:  # Keras 2 lets AutoGraph convert ``train_step``.
         status = tf.__internal__.autograph.control_status_ctx()
         wanted = type(status)(type(status.status).ENABLED) if autograph else status
-        return tf.__internal__.autograph.tf_convert(whole, wanted)(data)
+        return tf.__internal__.autograph.tf_convert(body, wanted)(data)
 
     @functools.cache  # once for each reason
     def report(reason: str) -> None:
@@ -135,9 +146,9 @@ def _split_step(whole: Callable[[Any], Any], autograph: bool, level: int) -> Any
             log.log(level, "gossip_hvd: jit_compile is set to False, since %s.", reason)
 
     def train_step(data: Any) -> Any:
-        # A function that asks for XLA itself cannot run without it, so its step is refused.
-        if tf.executing_eagerly() or getattr(whole, "_jit_compile", False):
-            return whole(data)
+        if tf.executing_eagerly():
+            has_graph = body is not whole and not tf.config.functions_run_eagerly()
+            return in_graph(data) if has_graph else whole(data)
         call, steps = _trace_without_updates(converted, data)
         if obstacle := call.obstacle or _uses_after_update(call.graph, steps):
             logs = converted(data)  # If it raises, XLA was not the cause.
@@ -151,6 +162,7 @@ def _split_step(whole: Callable[[Any], Any], autograph: bool, level: int) -> Any
         return logs
 
     in_parts = tf.autograph.experimental.do_not_convert(train_step)
+    in_graph = tf.function(in_parts, autograph=False)
     in_parts._gossip_hvd_whole = whole
     return in_parts
 

@@ -99,3 +99,53 @@ def test_a_compiled_function_around_the_exchange_is_refused(me: Rank) -> None:
 
     with pytest.raises(ConfigError, match="jit_compile=False"):
         step()
+
+
+@pytest.mark.extended
+@on_ranks(PAIR)
+def test_a_train_step_that_asks_for_xla_itself_is_compiled_in_parts(me: Rank) -> None:
+    class Plain(keras.Sequential):
+        def train_step(self, batch):
+            with tf.GradientTape() as tape:
+                loss = tf.reduce_mean(self(batch[0]) ** 2)
+            shown = tf.constant(100.0) if loss > 100 else loss  # It needs AutoGraph.
+            weights = self.trainable_weights
+            apply(self.optimizer, tape.gradient(loss, weights), weights)
+            return {"shown": shown, "compiled": tf.constant(float(in_xla()))}
+
+    class Decorated(Plain):
+        train_step = tf.function(Plain.train_step, jit_compile=True)
+
+    found, batch = [], tuple(map(tf.constant, data(me.rank)))
+    for kind in (Decorated, Plain):
+        keras.utils.set_random_seed(1)
+        model = kind([keras.Input((6,)), keras.layers.Dense(3)])
+        model.compile(sgd())
+        if kind is Plain:
+            model.train_step = tf.function(model.train_step)
+        with lines() as said:
+            logs = [model.train_on_batch(*batch, return_dict=True), model.train_step(batch)]
+        assert [bool(one["compiled"]) for one in logs] == [kind is Decorated] * 2
+        assert not [line for line in said if "jit_compile" in line]
+        assert model.optimizer.gossip.round == 2
+        assert_nodes_agree(me, model)
+        found.append(values(model))
+    np.testing.assert_allclose(*found, atol=1e-6)
+
+
+@pytest.mark.extended
+@on_ranks(PAIR)
+def test_such_a_train_step_runs_uncompiled_if_it_cannot_be_split(me: Rank) -> None:
+    class Averaging(keras.Sequential):
+        @tf.function(jit_compile=True)
+        def train_step(self, batch):
+            weights = self.trainable_weights
+            apply(self.optimizer, [tf.ones_like(one) for one in weights], weights)
+            return {"rank": hvd.allreduce(tf.constant(float(me.rank)))}
+
+    model = Averaging([keras.Input((6,)), keras.layers.Dense(3)])
+    model.compile(sgd(), jit_compile=True)
+    with lines() as said:
+        assert model.train_on_batch(*data(me.rank), return_dict=True) == {"rank": 0.5}
+    assert model.optimizer.gossip.round == 1
+    assert sum("jit_compile is set to False" in line for line in said) == (me.rank == 0)
