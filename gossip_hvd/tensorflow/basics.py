@@ -15,6 +15,7 @@ from gossip_hvd.adapter.start import start_session
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import ranks, session
 from gossip_hvd.tensorflow.operations.dispatch import as_tensor
+from gossip_hvd.tensorflow.threads import provide_threads_for_overlap
 from gossip_hvd.topology.sites import Sites
 
 WORLD = 0
@@ -57,6 +58,7 @@ def init(
         >>> 0 <= hvd.rank() < hvd.size()
         True
     """
+    provide_threads_for_overlap()
     start_session(
         "tensorflow",
         horovod,

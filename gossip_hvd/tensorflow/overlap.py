@@ -31,6 +31,7 @@ from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.tensorflow.averaging import average_gradients, scaled
 from gossip_hvd.tensorflow.graphs import BackwardPositions, when_traced
 from gossip_hvd.tensorflow.host_calls import refuse_strategy_and_xla, run_on_host
+from gossip_hvd.tensorflow.threads import has_threads_for_overlap
 from gossip_hvd.tensorflow.variable_memory import Pack, TensorFlowMemory
 
 EAGER = "they run eagerly, outside tf.function or with run_eagerly=True"
@@ -41,6 +42,10 @@ ALL_AT_ONCE = (
 STATEFUL = (
     "the exchange has to wait for a stateful operation in or after backward, such as "
     "tf.debugging.check_numerics, tf.print or tf.py_function (move it behind the optimizer's step)"
+)
+ONE_THREAD = (
+    "TensorFlow has one inter-op thread, so it cannot send while it computes (set "
+    "TF_NUM_INTEROP_THREADS=2, and no other number in tf.config.threading)"
 )
 
 
@@ -143,6 +148,8 @@ class GraphOverlap:
 
         def judge() -> None:
             verdict.blocked_by = _why_buckets_wait(step, source.layout)
+            if not (verdict.blocked_by or has_threads_for_overlap()):
+                verdict.blocked_by = ONE_THREAD
 
         if step.sent:
             when_traced(judge)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import Any
 
 import keras
@@ -51,6 +52,8 @@ def init(
         True
     """
     backend = framework()
+    if backend.name == "tensorflow":
+        import_module("gossip_hvd.tensorflow.threads").provide_threads_for_overlap()
     start_session(
         backend.name,
         backend.hvd,

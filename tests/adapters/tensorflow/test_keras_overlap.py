@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import time
 import warnings
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -21,7 +23,7 @@ from keras_models import (
     on,
     values,
 )
-from launch import SLOWER
+from launch import SLOWER, launch
 from rank import Rank
 from ranks import Job, on_ranks
 from which_keras import KERAS_2
@@ -265,3 +267,37 @@ def test_a_tape_sends_during_backward_with_the_result_of_blocking(me: Rank) -> N
     (model, step), (blocking, _) = trained_by_tape(gate, None), trained_by_tape(None, "blocking")
     np.testing.assert_allclose(values(model), values(blocking), atol=1e-6)
     gate.assert_sends_early(hvd.gossip_of(model.weights), step)
+
+
+BOUND_TO_ONE_CORE = """
+import os
+os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
+del os.environ["TF_NUM_INTEROP_THREADS"]
+import tensorflow as tf
+import gossip_hvd.{module} as hvd
+from gossip_hvd.tensorflow.threads import has_threads_for_overlap
+assert not has_threads_for_overlap()
+hvd.init()
+assert has_threads_for_overlap()
+assert tf.config.threading.get_inter_op_parallelism_threads() == 2
+"""
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("module", ["keras", "tensorflow"])
+def test_a_rank_that_is_bound_to_one_core_gets_a_second_inter_op_thread(module) -> None:
+    pytest.importorskip("tensorflow")
+    program, environ = BOUND_TO_ONE_CORE.format(module=module), {"KERAS_BACKEND": "tensorflow"}
+    outcome = launch(program, 1, environ=environ, cold=True)
+    assert outcome.code == 0, outcome.text
+
+
+@pytest.mark.extended
+@on_ranks(on(["tensorflow"], [PAIR]))
+def test_a_job_with_one_inter_op_thread_is_told_that_it_does_not_overlap(me: Rank) -> None:
+    model = compiled(hvd.DistributedOptimizer(momentum()), deep())
+    with lines() as said, mock.patch.dict(os.environ, {"TF_NUM_INTEROP_THREADS": "1"}):
+        for _ in range(SURPLUS + 3):
+            model.train_on_batch(*data(me.rank))
+    told = [line for line in said if "do not overlap" in line]
+    assert ["one inter-op thread" in line for line in told] == [True] * (me.rank == 0)
