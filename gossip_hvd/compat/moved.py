@@ -101,6 +101,8 @@ MOVED = {
     "engine.on_card": "engine.device_stage",
     "torch.training.card": "torch.training.device_memory",
     "engine.seat": "engine.rank_context",
+    "analysis.costs.pace": "engine.pace",
+    "costs.pace": "engine.pace",
     "costs.units": "units",
     "draws": "seeded_random",
     "floors": "minimum_versions",

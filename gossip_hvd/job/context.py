@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.collectives.named import NamedOperations
+from gossip_hvd.collectives.script_calls import ScriptCalls
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.state import Saved, checked
@@ -93,6 +94,7 @@ class Session:
         sample_weight: the factor for this rank's gradients, if batches differ in size.
         speeds: on rank 0, what each node has measured lately; empty in the first seconds.
         step_times: what this rank has measured lately, as in ``MachineSpeed``; None at first.
+        script_calls: how long the script has waited in its own operations over all ranks.
         status: see ``adapter/status.py``; None unless ``run`` has started the program.
         emulated: the slow link that the models' rounds take, if the user asks for one.
         own_job: if machines meet by address, what this node's launcher has started: MPI's module
@@ -130,6 +132,7 @@ class Session:
     sample_weight: SampleWeight = field(default_factory=SampleWeight)
     speeds: Sequence[MachineSpeed] = ()
     step_times: Mapping[str, float] | None = None
+    script_calls: ScriptCalls = field(default_factory=ScriptCalls)
     status: Any = None
     emulated: EmulatedLink | None = None
     own_job: tuple[Any, Any] | None = None

@@ -13,6 +13,7 @@ from horovod.common.exceptions import HorovodInternalError
 from gossip_hvd.errors import failing_as
 from gossip_hvd.job import session as job
 from gossip_hvd.tensorflow.joining import follow_until_all_join
+from gossip_hvd.tensorflow.traced_lines import traced_line
 from gossip_hvd.tensorflow.variables import refuse_process_set, wait_for_receivers
 
 T = TypeVar("T")
@@ -70,7 +71,9 @@ def broadcast_object(
         wait_for_receivers(world, "broadcast_object")
         return [buffer.tobytes()]
 
-    received: T = cloudpickle.loads(current.exchange_objects("broadcast_object", broadcast)[0])
+    with current.script_calls.timed():
+        (sent,) = current.exchange_objects("broadcast_object", broadcast)
+    received: T = cloudpickle.loads(sent)
     return obj if is_root else received
 
 
@@ -122,9 +125,10 @@ def allgather_object(
     """
     refuse_process_set(process_set, "allgather_object")
     current, what = job.current(), "allgather_object"
-    gathered = current.exchange_objects(
-        what, lambda: current.world.allgather(cloudpickle.dumps(obj), what)
-    )
+    with current.script_calls.timed():
+        gathered = current.exchange_objects(
+            what, lambda: current.world.allgather(cloudpickle.dumps(obj), what)
+        )
     return [cloudpickle.loads(data) for data in gathered]
 
 
@@ -142,8 +146,15 @@ def barrier(process_set: Any = None) -> None:
         >>> hvd.barrier()
     """
     refuse_process_set(process_set, "barrier")
+    line = traced_line()
+
+    def wait(**_: bool) -> int:
+        current = job.current()
+        with current.script_calls.timed(line):
+            return len(current.operations.submit("barrier", None).wait())
+
     with failing_as(HorovodInternalError):
-        _now_or_in_graph(lambda **_: len(job.current().operations.submit("barrier", None).wait()))
+        _now_or_in_graph(wait)
 
 
 def join(device: int = -1) -> int:

@@ -14,7 +14,6 @@ import pytest
 
 from gossip_hvd.analysis.costs.agreement import agreement
 from gossip_hvd.analysis.costs.job import SAMPLE
-from gossip_hvd.analysis.costs.pace import Beat, pace
 from gossip_hvd.analysis.costs.rounds import LATE, Course
 from gossip_hvd.analysis.costs.wires import BITS, wire_bytes
 from gossip_hvd.cli import main
@@ -28,6 +27,7 @@ from gossip_hvd.costs import (
     advise,
     predict,
 )
+from gossip_hvd.engine.pace import Beat, pace
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Crossover, DecentLaM, Gossip, GossipPGA, method_of
 from gossip_hvd.methods.plan import TIMINGS

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import weakref
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from types import TracebackType
 from typing import Any
 
@@ -16,10 +17,12 @@ from gossip_hvd.adapter.checks.overlap import Overlap
 from gossip_hvd.adapter.checks.rare_rows import RareRows
 from gossip_hvd.adapter.checks.replicas import START, Replicas, Sketch
 from gossip_hvd.adapter.checks.sampling import Sample, is_sampled
+from gossip_hvd.adapter.checks.script_barrier import RecentSteps, ScriptBarrier
 from gossip_hvd.adapter.checks.shared_updates import Probe, SharedUpdates
 from gossip_hvd.adapter.checks.slow_machines import SlowMachines
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.advice import either
+from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.round_timer import RoundTimes
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.context import Session
@@ -76,8 +79,18 @@ class Checks:
             warn = self._reports.warn if self._on else lambda topic, text: None
             self._speeds = SlowMachines(current, self._send_speed, warn, self._bytes_sent, method)
         self._link_wait = LinkWait(self._gain_of_auto, current.notices.tells)
+        self._recent_steps = RecentSteps(current.script_calls)
+        self._script_barrier = ScriptBarrier(
+            self._engine,
+            lambda: current.round_trip,
+            partial(self._reports.warn, "script barrier"),
+        )
         model.warn = self.warn
         self._reports.listen(number, self)
+
+    def _engine(self) -> Engine | None:
+        model = self._model()
+        return model.engine if model else None
 
     def _bytes_sent(self) -> int:
         model = self._model()
@@ -86,6 +99,7 @@ class Checks:
     def _send_speed(self, content: dict[str, Any]) -> None:
         model = self._model()
         least_wait = model.engine.least_wait if model else None
+        content["script_calls"] = self._recent_steps.report()
         self._reports.send([0], self._number, "speed", least_wait=least_wait, **content)
 
     def _gain_of_auto(self, times: RoundTimes) -> str:
@@ -170,6 +184,8 @@ class Checks:
         """The optimizer steps, with these hyperparameters if they are wanted."""
         self._steps += 1
         if self._speeds is not None:
+            if self._on and self._session.script_calls.totals and (model := self._model()):
+                self._recent_steps.stepping(model.counters[0])
             self._speeds.stepping(self.count)
         if reading is not None and self.count >= FIRST:
             self._hyperparameters.stepping(self.count, reading)
@@ -209,6 +225,7 @@ class Checks:
                 self._send(range(1, self._reports.size), "differs")
         elif message["kind"] == "speed" and self._speeds is not None:
             self._speeds.hear(message)
+            self._script_barrier.hear(message, self._session.sample_weight.nodes)
             self._link_wait.hear(message, self._session.sample_weight.nodes)
         elif message["era"] != self._era:
             return

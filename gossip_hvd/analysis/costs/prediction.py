@@ -15,7 +15,6 @@ from gossip_hvd.analysis.costs.cards import on_card, with_copies
 from gossip_hvd.analysis.costs.footprint import memory
 from gossip_hvd.analysis.costs.job import SAMPLE, Job, sampled
 from gossip_hvd.analysis.costs.loads import Load, loads_of
-from gossip_hvd.analysis.costs.pace import Beat, Times, pace
 from gossip_hvd.analysis.costs.rounds import course_of
 from gossip_hvd.analysis.costs.speeds import (
     Speeds,
@@ -30,6 +29,7 @@ from gossip_hvd.analysis.costs.speeds import (
 from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.engine.choice import after_first_gradient, exposed, pipelined
 from gossip_hvd.engine.chunks import largest_chunk
+from gossip_hvd.engine.pace import Beat, Times, pace
 from gossip_hvd.errors import unknown
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import BACKWARD, TIMINGS, Round, of_method

@@ -147,7 +147,9 @@ def _computed(kind: str, name: str | None, value: Any, **details: Any) -> Any:
     """The result of an operation of all ranks, as a tensor of the backend."""
     session.current().warn_if_local(kind)
     label = None if name is None else f"keras.{name}"
-    (result,), _ = session.current().operations.compute(kind, label, [_array(value)], **details)
+    current, array = session.current(), _array(value)
+    with current.script_calls.timed():
+        (result,), _ = current.operations.compute(kind, label, [array], **details)
     return ops.convert_to_tensor(result)
 
 

@@ -23,6 +23,7 @@ from gossip_hvd.collectives.named import Handle
 from gossip_hvd.collectives.reductions import OVER_THE_WORLD, reduction
 from gossip_hvd.errors import ConfigError, failing_as
 from gossip_hvd.job import ranks, session
+from gossip_hvd.tensorflow.traced_lines import traced_line
 from gossip_hvd.tensorflow.variable_memory import native
 
 _traced: WeakKeyDictionary[Any, Counter[Hashable]] = WeakKeyDictionary()
@@ -57,9 +58,11 @@ def world_operation(
         name = traced_name(kind)
     if tf.executing_eagerly():
         session.current().warn_if_local(kind)
+    line = traced_line()
 
     def body(*arrays: Array) -> list[Array]:
-        return _submit(kind, [np.require(a, requirements="C") for a in arrays], name, details)
+        with session.current().script_calls.timed(line):
+            return _submit(kind, [np.require(a, requirements="C") for a in arrays], name, details)
 
     if tf.executing_eagerly():
         return [tf.convert_to_tensor(r) for r in body(*(np.asarray(t) for t in tensors))]

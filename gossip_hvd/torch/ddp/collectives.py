@@ -61,7 +61,8 @@ def all_reduce(value: Any, op: Literal["sum", "mean", "min", "max"] = "sum") -> 
 
     if op == "mean":
         values = values.astype(np.float64, copy=False)
-    (data,) = current.exchange_objects("ddp.all_reduce", reduce)
+    with current.script_calls.timed():
+        (data,) = current.exchange_objects("ddp.all_reduce", reduce)
     values = np.frombuffer(bytearray(data), values.dtype).reshape(values.shape)
     if not is_tensor:
         return values.tolist()
@@ -89,7 +90,8 @@ def broadcast(value: T, root_rank: int | None = None) -> T:
         mine = serializer.serialize({}, None)[0] if is_root else b""
         return b"".join(ranks.allgather(mine, "broadcast"))
 
-    (data,) = current.exchange_objects("ddp.broadcast", lambda: [current.with_same_ranks(send)])
+    with current.script_calls.timed():
+        (data,) = current.exchange_objects("ddp.broadcast", lambda: [current.with_same_ranks(send)])
     if not data:
         raise OperationError(
             f"broadcast: none of the {size()} ranks that take part has the number {root_rank}. Its "
@@ -110,8 +112,8 @@ def broadcast(value: T, root_rank: int | None = None) -> T:
 
 def barrier() -> None:
     """Wait for the ranks of all machines, for at most ``GOSSIP_HVD_SHUTDOWN_TIMEOUT`` seconds."""
-    _job()
-    wait_for_all("barrier")
+    with _job().script_calls.timed():
+        wait_for_all("barrier")
 
 
 def is_main_process() -> bool:

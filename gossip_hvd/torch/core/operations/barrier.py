@@ -12,6 +12,7 @@ from gossip_hvd.torch.core.operations.process_sets import (
     global_process_set,
     horovod_set,
     number_of,
+    timed_if_world,
 )
 
 
@@ -29,8 +30,9 @@ def barrier(process_set: ProcessSet = global_process_set) -> None:
     """
     set_of_horovod = horovod_set(process_set)
     if set_of_horovod is not None:
-        horovod.barrier(set_of_horovod)
+        with timed_if_world(process_set):
+            horovod.barrier(set_of_horovod)
         return
     operations = session.current().operations
-    with failing_as(HorovodInternalError):
+    with failing_as(HorovodInternalError), timed_if_world(process_set):
         operations.submit("barrier", None, members=number_of(process_set)).wait()

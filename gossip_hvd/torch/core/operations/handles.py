@@ -24,7 +24,12 @@ from gossip_hvd.errors import failing_as
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.backend import countable, on_supported_device, watched
-from gossip_hvd.torch.core.operations.process_sets import NodeProcessSet, horovod_set, number_of
+from gossip_hvd.torch.core.operations.process_sets import (
+    NodeProcessSet,
+    horovod_set,
+    number_of,
+    timed_if_world,
+)
 from gossip_hvd.torch.core.operations.refused import RefusedError
 from gossip_hvd.torch.core.operations.tensors import (
     array_of,
@@ -154,7 +159,8 @@ def begin(
         done = partial(attrgetter("done"), ours)
 
     def result() -> Any:
-        results = wait()
+        with timed_if_world(process_set):
+            results = wait()
         results = list(results) if isinstance(results, list | tuple) else [results]
         if set_of_horovod is not None and kind in ("allgather", "alltoall"):
             for one in results:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import horovod.torch as horovod
@@ -84,6 +85,12 @@ def _ranks(process_set: Any) -> list[int]:
 def is_world(process_set: Any) -> bool:
     """Whether a process set has all ranks: None, ours or Horovod's global one."""
     return process_set is None or process_set in (global_process_set, horovod.global_process_set)
+
+
+def timed_if_world(process_set: Any) -> AbstractContextManager[None]:
+    """Return ``ScriptCalls.timed`` for a wait for all ranks; other sets are no barrier."""
+    is_timed = is_world(process_set) and session.is_initialized()
+    return session.current().script_calls.timed() if is_timed else nullcontext()
 
 
 def horovod_set(process_set: Any) -> Any:

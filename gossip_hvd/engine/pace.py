@@ -1,7 +1,7 @@
 """How long steps take on average when each node waits for the nodes that it meets.
 
 Node i ends its local step k at l_i(k) and begins step k + 1 at e_i(k). With t the seconds of the
-round's exchange, S the nodes it waits for, itself included, and a(k) when round k has arrived:
+round's exchange, S the nodes it receives from, and itself, and a(k) when round k has arrived:
 
     nothing exchanged   e_i(k) = l_i(k)
     exact mean          e_i(k) = max over all nodes of l_j(k) + t
@@ -20,6 +20,8 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip_hvd.methods.plan import Round
+
 Times = NDArray[np.float64]
 
 
@@ -29,7 +31,7 @@ class Beat:
 
     Attributes:
         seconds: of its exchange; 0 if there is none.
-        peers: the distances to the nodes it exchanges with; empty for an exact mean of all nodes.
+        peers: the distances to the nodes it receives from; empty for an exact mean of all nodes.
         hidden: whether it runs during the next step.
         merging: seconds that a node needs to merge it, while nothing else happens.
     """
@@ -38,6 +40,12 @@ class Beat:
     peers: frozenset[int] = frozenset()
     hidden: bool = False
     merging: float = 0.0
+
+
+def sources_of(plan: Round) -> frozenset[int]:
+    """Return ``Beat.peers`` of a round of node 0."""
+    stages = () if plan.blocking else plan.stages
+    return frozenset(transfer.peer for stage in stages for transfer in stage.receives)
 
 
 def pace(beats: Sequence[Beat], compute: float, late: Times | None = None) -> float:
