@@ -1,18 +1,19 @@
-"""Trains one model over an emulated slow link, by all-reduce and by delayed 4-bit gossip.
+"""Trains one model over an emulated slow link, by all-reduce in fp16 and by ``recipe="auto"``.
 
 ``make demo`` runs it with ``torch_digits.py``, and ``make demo-keras`` with ``keras_digits.py``.
-Four ranks of this machine are four nodes. It prints the seconds to the same accuracy, draws
-build/demo.png, and ends with an error if the accuracy of a merged model is too low.
+Four ranks of this machine are four nodes. It prints the time and the final accuracy of both runs,
+draws build/demo.png, and ends with an error if an accuracy is too low.
+
+Slowing down Horovod's own connections needs root, so the all-reduce is this library's. It sends the
+bytes and computes the mean that Horovod does.
 """
 
 from __future__ import annotations
 
 import json
-import math
 import os
 import re
 import shlex
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -39,17 +40,15 @@ from gossip_hvd.rendezvous.launching.hosts import MPIRUN
 EXAMPLE = Path(__file__).with_name(sys.argv[1] if sys.argv[1:] else "torch_digits.py")
 PLOT = Path(__file__).resolve().parents[1] / "build" / "demo.png"
 RANKS = 4
-SEEDS = (0, 1, 2)
 EPOCHS = 10
-MEGABITS, ROUND_TRIP = 25, 20
-EXACT, ADVICE = 'method="allreduce"', 'timing="delayed", wire_dtype="int4"'
+MEGABITS, ROUND_TRIP = 10, 1
+EXACT, ADVICE = "all-reduce in fp16", 'recipe="auto"'
 WAYS = {
-    EXACT: ["--method", "allreduce", "--timing", "backward"],
-    ADVICE: ["--method", "crossover", "--timing", "delayed", "--wire-dtype", "int4"],
+    EXACT: ["--method", "allreduce", "--timing", "backward", "--fp16"],
+    ADVICE: ["--recipe", "auto"],
 }
-TARGET = 0.97
 LEAST_ACCURACY = 0.97
-LARGEST_LOSS = 0.01
+LARGEST_LOSS = 0.02
 LONGEST_SECONDS = 2400.0
 
 # There may be more ranks than cores: a rank uses one thread and yields its core while it waits.
@@ -67,14 +66,13 @@ ENVIRONMENT = {
 
 # (name, title of the column, factor from the unit of the JSON file to that of the table, format)
 COLUMNS = (
-    ("to_target", f"seconds\nto {TARGET:.0%}", 1, ".1f"),
-    ("seconds", "seconds\nin all", 1, ".1f"),
+    ("seconds", "seconds of\ntraining", 1, ".1f"),
     ("merged_accuracy", "final\naccuracy, %", 100, ".1f"),
     ("bytes_per_node", "MB that a\nnode sent", 1e-6, ".0f"),
 )
 
-Found = dict[str, list[dict]]
-"""For each way, the results of all seeds."""
+Found = dict[str, dict]
+"""The results of each way."""
 
 
 class DemoError(Exception):
@@ -86,8 +84,7 @@ def main() -> int:
     console = Console()
     console.print(
         f"{RANKS} nodes learn to read handwritten digits over an EMULATED link of {MEGABITS} "
-        f"Mbit/s and {ROUND_TRIP} ms: {EPOCHS} epochs, {len(SEEDS)} seeds. With PyTorch this takes "
-        "about three minutes on two cores.",
+        f"Mbit/s and {ROUND_TRIP} ms, for {EPOCHS} epochs. The training takes about a minute.",
         highlight=False,
     )
     try:
@@ -101,11 +98,10 @@ def main() -> int:
     draw(found)
     console.print(table(found))
     console.print(
-        "Mean ± standard deviation over seeds. Seconds are those of training. After each epoch "
-        "the replicas are tested, and in the end the merged model.\n\n"
         f"{summary(found)} The plot: {PLOT}\n\n"
         "To try your own script on this link:\n. .venv/bin/activate\n"
-        f"GOSSIP_HVD_EMULATE_LINK={MEGABITS}mbit,{ROUND_TRIP}ms horovodrun -np 4 python train.py\n",
+        f"GOSSIP_HVD_EMULATE_LINK={MEGABITS}mbit,{ROUND_TRIP}ms GOSSIP_HVD_RECIPE=auto "
+        "horovodrun -np 4 python train.py\n",
         highlight=False,
     )
     complaints = judge(found)
@@ -128,19 +124,23 @@ def run_all(console: Console) -> Found:
         files = {way: Path(folder) / f"{i}.json" for i, way in enumerate(WAYS)}
         runs = []
         for way, file in files.items():
-            progress.add_task(way, start=not runs, total=EPOCHS * len(SEEDS))
+            progress.add_task(way, start=not runs, total=EPOCHS)
             options = [*WAYS[way], "--curve", "--json", f"{file}", "--epochs", f"{EPOCHS}"]
-            runs.append(shlex.join([*options, "--seed", *map(str, SEEDS)]))
-        launch(runs, lambda: advance(progress))
-        found = {way: json.loads(file.read_text())["runs"] for way, file in files.items()}
-    for run in (run for runs in found.values() for run in runs):
-        tests = [*run["curve"], (run["seconds"], run["merged_accuracy"])]
-        run["to_target"] = next((at for at, right in tests if right >= TARGET), math.inf)
-    return found
+            runs.append(shlex.join(options))
+        launch(runs, lambda line: follow(progress, line))
+        return {way: json.loads(file.read_text())["runs"][0] for way, file in files.items()}
+
+
+def follow(progress: Progress, line: str) -> None:
+    """Count the epochs in a line of the job's output, and show what the job has chosen."""
+    if re.search(r"epoch +\d+ of", line):
+        advance(progress)
+    elif "auto has chosen" in line:
+        progress.console.print(line.strip(), markup=False, highlight=False)
 
 
 def advance(progress: Progress) -> None:
-    """Count one more epoch; without a terminal, print a line for the first and for each seed."""
+    """Count one more epoch; without a terminal, print a line for the first and the last."""
     now = next(task for task in progress.tasks if not task.finished)
     progress.start_task(now.id)
     progress.advance(now.id)
@@ -148,7 +148,7 @@ def advance(progress: Progress) -> None:
         print(f"{now.description}: {now.completed:.0f} of {now.total:.0f} epochs", flush=True)
 
 
-def launch(runs: list[str], epoch_done: Callable[[], None]) -> None:
+def launch(runs: list[str], on_line: Callable[[str], None]) -> None:
     """Run the example with each line of options; its ranks end with this program.
 
     Raises:
@@ -168,8 +168,7 @@ def launch(runs: list[str], epoch_done: Callable[[], None]) -> None:
         try:
             for line in job.process.stdout:
                 lines.append(line.decode(errors="replace"))
-                if re.search(r"epoch +\d+ of", lines[-1]):
-                    epoch_done()
+                on_line(lines[-1])
             code = job.process.wait()
         finally:
             timer.cancel()
@@ -180,20 +179,11 @@ def launch(runs: list[str], epoch_done: Callable[[], None]) -> None:
 
 def summary(found: Found) -> str:
     """Return how gossip compares with all-reduce."""
-    exact, advice = (
-        {name: statistics.fmean(run[name] for run in found[way]) for name, *_ in COLUMNS}
-        for way in (EXACT, ADVICE)
-    )
-    ours, theirs = (
-        f"after {way['to_target']:.0f} s" if way["to_target"] < math.inf else "not with every seed"
-        for way in (advice, exact)
-    )
+    exact, advice = found[EXACT], found[ADVICE]
     return (
-        f"{TARGET:.0%} of the digits were read right on the emulated link: by gossip {ours}, "
-        f"by all-reduce in float32 {theirs}. "
-        f"With equally many steps they ended at {advice['merged_accuracy']:.1%} after "
-        f"{advice['seconds']:.0f} s, and {exact['merged_accuracy']:.1%} after "
-        f"{exact['seconds']:.0f} s."
+        f"With {ADVICE} the training was {exact['seconds'] / advice['seconds']:.1f} times as fast "
+        f"as with {EXACT}, and read {advice['merged_accuracy']:.1%} of the test digits right, "
+        f"against {exact['merged_accuracy']:.1%}."
     )
 
 
@@ -203,12 +193,8 @@ def table(found: Found) -> Table:
     result.add_column("options")
     for _, title, _, _ in COLUMNS:
         result.add_column(title, justify="right", no_wrap=True)
-    for way, runs in found.items():
-        cells = [
-            mean_and_spread([run[name] * unit for run in runs], form)
-            for name, _, unit, form in COLUMNS
-        ]
-        result.add_row(way, *cells)
+    for way, run in found.items():
+        result.add_row(way, *(f"{run[name] * unit:{form}}" for name, _, unit, form in COLUMNS))
     return result
 
 
@@ -217,34 +203,22 @@ def draw(found: Found) -> None:
     figure = Figure((7, 4), layout="constrained")
     title = f"{RANKS} nodes on an emulated link of {MEGABITS} Mbit/s and {ROUND_TRIP} ms"
     axes = figure.add_subplot(title=title, xlabel="seconds of training", ylabel="test accuracy")
-    for colour, (way, runs) in enumerate(found.items()):
-        for run in runs:
-            label = way if run is runs[0] else None
-            axes.plot(*zip(*run["curve"], strict=True), ".-", color=f"C{colour}", label=label)
-    axes.axhline(TARGET, color="grey", linestyle=":", label=f"target: {TARGET:.0%}")
+    for way, run in found.items():
+        axes.plot(*zip(*run["curve"], strict=True), ".-", label=way)
     axes.yaxis.set_major_formatter("{x:.0%}")
     axes.set(xlim=(0, None), ylim=(0.5, 1))
-    axes.legend(loc="lower right", title="one line for each seed")
+    axes.legend(loc="lower right")
     PLOT.parent.mkdir(exist_ok=True)
     figure.savefig(PLOT, dpi=120)
-
-
-def mean_and_spread(values: list[float], form: str) -> str:
-    """Return a text such as ``98.9 ±0.2``; without ``±`` if all values are equal."""
-    if math.inf in values:
-        return "missed"
-    spread = statistics.stdev(values) if len(values) > 1 else 0
-    return f"{statistics.mean(values):{form}}" + (f" ±{spread:{form}}" if spread else "")
 
 
 def judge(found: Found) -> list[str]:
     """Return a sentence for each result that is too low."""
     complaints = []
-    merged = {way: [run["merged_accuracy"] for run in runs] for way, runs in found.items()}
-    for way, values in merged.items():
-        if (least := min(values)) < LEAST_ACCURACY:
-            complaints.append(f"{way}: accuracy {least:.1%}, less than {LEAST_ACCURACY:.0%}")
-        if (loss := statistics.mean(merged[EXACT]) - statistics.mean(values)) > LARGEST_LOSS:
+    for way, run in found.items():
+        if (accuracy := run["merged_accuracy"]) < LEAST_ACCURACY:
+            complaints.append(f"{way}: accuracy {accuracy:.1%}, less than {LEAST_ACCURACY:.0%}")
+        if (loss := found[EXACT]["merged_accuracy"] - accuracy) > LARGEST_LOSS:
             complaints.append(f"{way}: {100 * loss:.1f} points below all-reduce")
     return complaints
 

@@ -102,7 +102,9 @@ def train(args: Any, seed: int) -> tuple[str, dict]:
     steps = args.epochs * len(train_set[0]) // BATCH
     schedule = keras.optimizers.schedules.CosineDecay(RATE, steps, alpha=0.01)
     optimizer = hvd.DistributedOptimizer(
-        keras.optimizers.Adam(schedule), **report.chosen(args, seed)
+        keras.optimizers.Adam(schedule),
+        compression=hvd.Compression.fp16 if args.fp16 else hvd.Compression.none,
+        **report.chosen(args, seed),
     )
     loss = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
     model.compile(optimizer=optimizer, loss=loss, metrics=["accuracy"])

@@ -26,6 +26,7 @@ def options(description: str, epochs: int, *, curve: bool = False) -> argparse.A
         "--timing", help="atc: exchange after the step (the default here); backward; awc: delayed"
     )
     parser.add_argument("--wire-dtype", help="quantize what gossip sends: int8, int4, bfloat16")
+    parser.add_argument("--recipe", help="auto: the job chooses its timing and its bits")
     parser.add_argument("--scope", help="the ranks in one Horovod: node (the default) or world")
     parser.add_argument(
         "--node-size", type=int, help="number of ranks of a node (by default those of a machine)"
@@ -38,14 +39,20 @@ def options(description: str, epochs: int, *, curve: bool = False) -> argparse.A
     )
     if curve:
         parser.add_argument("--curve", action="store_true", help="test after every epoch too")
+        parser.add_argument("--fp16", action="store_true", help="all-reduce gradients in 16 bits")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results here too")
     return parser
 
 
 def chosen(args: argparse.Namespace, seed: int) -> dict[str, Any]:
     """Return arguments of ``DistributedOptimizer``: the seed, and the options that were given."""
-    given = {"method": args.method, "timing": args.timing or "atc", "wire_dtype": args.wire_dtype}
+    given = {"method": args.method, "timing": _timing(args), "wire_dtype": args.wire_dtype}
+    given["recipe"] = args.recipe
     return {"seed": seed, **{name: value for name, value in given.items() if value is not None}}
+
+
+def _timing(args: argparse.Namespace) -> str | None:
+    return args.timing or (None if args.recipe else "atc")
 
 
 class Training:
@@ -115,7 +122,7 @@ def finish(args: argparse.Namespace, method: str, runs: Sequence[dict]) -> None:
         return
     setting = {
         "method": method,
-        "timing": args.timing or "atc",
+        "timing": _timing(args) or "by the recipe",
         "ranks": hvd.size(),
         "nodes": hvd.nodes(),
         "epochs": args.epochs,

@@ -89,7 +89,10 @@ def train(args, seed: int, train_set: TensorDataset, test_set: TensorDataset) ->
         optimizer, RATE, args.epochs * len(loader), cycle_momentum=False, final_div_factor=1
     )
     optimizer = hvd.DistributedOptimizer(
-        optimizer, named_parameters=model.named_parameters(), **report.chosen(args, seed)
+        optimizer,
+        named_parameters=model.named_parameters(),
+        compression=hvd.Compression.fp16 if args.fp16 else hvd.Compression.none,
+        **report.chosen(args, seed),
     )
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 

@@ -26,19 +26,20 @@ def test_the_demo_trains_both_ways_on_its_link(monkeypatch, tmp_path) -> None:
     for name, value in (LEAN | with_packages("pandas", "scipy", "sklearn")).items():
         monkeypatch.setenv(name, value)
     demo = importlib.import_module("demo")
-    for name, value in {"RANKS": 2, "EPOCHS": 1, "SEEDS": (0,), "TARGET": 0.2}.items():
+    for name, value in {"RANKS": 2, "EPOCHS": 1}.items():
         monkeypatch.setattr(demo, name, value)
 
     found = demo.run_all(Console())
 
-    (exact,), (advice,) = found.values()
-    assert exact["bytes_per_node"] > 4 * advice["bytes_per_node"]
+    exact, advice = found.values()
+    assert exact["bytes_per_node"] / exact["rounds"] == pytest.approx(2 * 78_000, rel=0.05)
     for run in (exact, advice):
         assert run["merged_accuracy"] > 0.5
-        assert run["to_target"] > 0.9 * run["bytes_per_node"] * 8 / (demo.MEGABITS * 1e6)
-    assert "emulated link" in demo.summary(found)
-    advice["to_target"] = float("inf")
-    assert "gossip not with every seed, by all-reduce in float32 after" in demo.summary(found)
+        assert run["seconds"] > 0.9 * run["bytes_per_node"] * 8 / (demo.MEGABITS * 1e6)
+    exact |= {"seconds": 9, "merged_accuracy": 0.99}
+    advice |= {"seconds": 3, "merged_accuracy": 0.96}
+    assert "3.0 times as fast as with all-reduce in fp16, and read 96.0%" in demo.summary(found)
+    assert len(demo.judge(found)) == 2
     monkeypatch.setattr(demo, "PLOT", tmp_path / "demo.png")
     demo.draw(found)
     assert demo.PLOT.stat().st_size
