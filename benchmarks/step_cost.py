@@ -75,11 +75,20 @@ BARE = {
     "bare default": Run("bare", {"predicts": True}),
     "bare attach": Run("bare_ddp", {"predicts": True}, tcp=True),
 }
+ALL = BASELINES | OURS | BARE
+
+QUANTIZED = {
+    "Horovod": BASELINES["Horovod"],
+    "default": OURS["default"],
+    "int4": Run("gossip", {"wire_dtype": "int4"}),
+    "auto": Run("gossip", {"recipe": "auto"}),
+}
+"""The runs of ``--quantized``."""
 
 
-def measure(row: Row, blocks: int) -> dict[str, Any]:
+def measure(row: Row, blocks: int, runs: Mapping[str, Run] = ALL) -> dict[str, Any]:
     """Return the row's title and, for each run, the seconds of a step in each block."""
-    runs, entries = BASELINES | OURS | BARE, []
+    entries = []
     model = f"--kind={row.kind}", f"--width={row.width}"
     steps = f"--warm-up={row.warm_up}", f"--blocks={blocks}"
     for name, run in runs.items():
@@ -108,6 +117,18 @@ def table(rows: Sequence[Mapping[str, Any]]) -> str:
     return markdown(["", *(row["title"] for row in rows)], lines)
 
 
+def quantized_sentence(rows: Sequence[Mapping[str, Any]]) -> str:
+    """Return what 4 bits and ``recipe="auto"`` add to the default's step."""
+    return "".join(
+        f'With the model "{row["title"]}", a step in int4 takes '
+        f"{_ratio(row['int4'], row['default'])} times as long as the default's, and one with "
+        f'`recipe="auto"` {_ratio(row["auto"], row["default"])} times. In that run the default '
+        f"took {1e3 * median(row['default']):.0f} ms, which is "
+        f"{_ratio(row['default'], row['Horovod'])} times Horovod's step.\n"
+        for row in rows
+    )
+
+
 def _ratio(seconds: Sequence[float], baseline: Sequence[float]) -> str:
     """Return the median of the paired ratios ± half their interquartile range."""
     low, middle, high = np.percentile(np.divide(seconds, baseline), [25, 50, 75])
@@ -124,12 +145,14 @@ def main() -> str | None:
     numbers = range(len(ROWS))
     parser.add_argument("--rows", type=int, nargs="+", choices=numbers, default=numbers)
     parser.add_argument("--blocks", type=int, default=21, help="turns of each job")
+    parser.add_argument("--quantized", action="store_true", help="int4 and auto against default")
     add_save(parser, "step_cost")
     given = parser.parse_args()
     if reason := refusal():
         return f"step_cost: {reason}"
-    found = [measure(ROWS[number], given.blocks) for number in given.rows]
-    print(table(found))
+    runs = QUANTIZED if given.quantized else ALL
+    found = [measure(ROWS[number], given.blocks, runs) for number in given.rows]
+    print(quantized_sentence(found) if given.quantized else table(found))
     if given.save:
         given.save.write({"rows": found})
     return None
