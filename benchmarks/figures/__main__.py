@@ -19,7 +19,7 @@ from benchmarks.figures import plots
 from benchmarks.figures.parts import PARTS
 from benchmarks.figures.tables import TABLES
 from benchmarks.headline import report as headline
-from benchmarks.papers import report as papers
+from benchmarks.papers import __main__ as papers
 from benchmarks.race.saving import ROOT, about
 from benchmarks.testbed import exit_on_sigterm, refusal
 from tools.tables import outdated

@@ -29,7 +29,6 @@ PARTS = {
     "steps-2-far": f"{CURVE} --rates 1000@40 {FAR} {PARALLEL} horovod-parallel",
     "step-cost": "step_cost",
     "steps-keras": "keras_steps",
-    "images-keras": "keras_images",
     "sites": "curve.sites",
     "torchrun": (
         f"{CURVE} --megabytes 8.5 --rates 0 200 --paired 2 --seconds 1 "

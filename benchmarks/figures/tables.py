@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from statistics import fmean, median
 
-from benchmarks import keras_images, keras_steps
+from benchmarks import keras_steps
 from benchmarks import sharded as sharding
 from benchmarks import step_cost as costs
 from benchmarks.curve.points import RUNNERS
@@ -52,9 +52,8 @@ def steps() -> str:
 
 
 def keras() -> str:
-    """Keras's steps at equal bits, and its time to Horovod's accuracy."""
-    parts = {"steps-keras": keras_steps, "images-keras": keras_images}
-    return "\n".join(benchmark.table(load(stem)["rows"]) for stem, benchmark in parts.items())
+    """Keras's steps at equal bits."""
+    return keras_steps.table(load("steps-keras")["rows"])
 
 
 def step_cost() -> str:

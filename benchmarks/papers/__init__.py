@@ -1,1 +1,1 @@
-"""The methods of the three papers against Horovod, in whole runs on real ranks."""
+"""Whole runs on real ranks against Horovod: the papers' methods, a slow link, and late machines."""

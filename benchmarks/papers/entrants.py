@@ -1,4 +1,4 @@
-"""The settings of the comparison, which are fixed before its runs."""
+"""The libraries and options that are compared, and the settings that all runs share."""
 
 from __future__ import annotations
 
@@ -7,17 +7,19 @@ from typing import Any
 
 from benchmarks.race.saving import ROOT
 
-DATA = ROOT / "build" / "fashion"
+DATA = ROOT / "build" / "papers"
+"""The data sets, as files that all ranks map."""
+
 ARRAYS = "inputs", "labels", "test_inputs", "test_labels"
 
-SEEDS = 1, 2, 3
-"""The seed 0 is for trials."""
+RANKS, BATCH, LEARNING_RATE = 8, 32, 0.1
+MOMENTUM, WEIGHT_DECAY = 0.9, 5e-4
 
-RANKS, BATCH, EPOCHS, LEARNING_RATE = 8, 32, 3, 0.1
-MEGABITS = 20
+MODEL_BYTES = 4 * 78_394
+"""One float32 copy of the ResNet's weights."""
 
-TOLERANCE = 0.003
-"""The target is the baseline's final accuracy less this."""
+HOROVOD, OURS, DDP = "horovod.torch", "gossip_hvd.torch", "torch.distributed"
+HOROVOD_KERAS, OURS_KERAS = "horovod.tensorflow", "gossip_hvd.keras"
 
 
 @dataclass(frozen=True)
@@ -25,36 +27,52 @@ class Entrant:
     """One way to train the model.
 
     Attributes:
-        baseline: the entrant of Horovod with equal bits and hosts; None for Horovod itself.
-        options: of ``DistributedOptimizer``; Horovod's ``compression`` is given by its name.
-        hosts: the number of hosts among which the ranks are divided.
+        library: the module that communicates.
+        options: of ``DistributedOptimizer``, with Horovod's ``compression`` given by its name; for
+            DDP, the ``rank`` of PowerSGD.
+        baseline: for a method of the papers, the entrant of Horovod with equal bits and hosts.
+        node_size: the ranks of a host.
     """
 
-    baseline: str | None = None
+    library: str
     options: dict[str, Any] = field(default_factory=dict)
-    hosts: int = RANKS
+    baseline: str | None = None
+    node_size: int = 1
 
     @property
-    def library(self) -> str:
-        """The module that the program imports as ``hvd``."""
-        return "gossip_hvd.torch" if self.baseline else "horovod.torch"
+    def gossips(self) -> bool:
+        """Whether it uses gossip_hvd."""
+        return self.library in (OURS, OURS_KERAS)
 
 
 EXPONENTIAL = {"base": "gossip", "topology": "one_peer_exponential"}
 GOSSIPGRAD = {"method": "gossipgrad", "timing": "delayed"}
+AGA = {"method": "gossip_aga", "initial": 4, "warm_up": 100}
+
+METHODS = {
+    "Horovod": Entrant(HOROVOD),
+    "Crossover-SGD": Entrant(OURS, {"method": "crossover"}, "Horovod"),
+    "Gossip-PGA": Entrant(OURS, {"method": "gossip_pga", "period": 6, **EXPONENTIAL}, "Horovod"),
+    "Gossip-AGA": Entrant(OURS, {**AGA, **EXPONENTIAL}, "Horovod"),
+    "GossipGraD": Entrant(OURS, GOSSIPGRAD, "Horovod"),
+    "GossipGraD, weights alone": Entrant(OURS, {**GOSSIPGRAD, "payload": "weights"}, "Horovod"),
+    "SGP": Entrant(OURS, {"method": "sgp"}, "Horovod"),
+    "Horovod, fp16": Entrant(HOROVOD, {"compression": "fp16"}),
+    "Crossover-SGD, fp16": Entrant(OURS, {"wire_dtype": "float16"}, "Horovod, fp16"),
+    "Horovod, 4 hosts of 2": Entrant(HOROVOD, node_size=2),
+    "Crossover-SGD, 4 groups of 2": Entrant(OURS, {}, "Horovod, 4 hosts of 2", node_size=2),
+}
+"""The methods of the papers, and Horovod with equal bits."""
+
+AUTO, INT4 = '`recipe="auto"`', '`wire_dtype="int4"`'
+POWERSGD = {f"PowerSGD, rank {rank}": Entrant(DDP, {"rank": rank}) for rank in (2, 4, 8)}
 
 ENTRANTS = {
-    "Horovod": Entrant(),
-    "Crossover-SGD": Entrant("Horovod", {"method": "crossover"}),
-    "Gossip-PGA": Entrant("Horovod", {"method": "gossip_pga", "period": 6, **EXPONENTIAL}),
-    "Gossip-AGA": Entrant(
-        "Horovod", {"method": "gossip_aga", "initial": 4, "warm_up": 100, **EXPONENTIAL}
-    ),
-    "GossipGraD": Entrant("Horovod", GOSSIPGRAD),
-    "GossipGraD, weights alone": Entrant("Horovod", {**GOSSIPGRAD, "payload": "weights"}),
-    "SGP": Entrant("Horovod", {"method": "sgp"}),
-    "Horovod, fp16": Entrant(None, {"compression": "fp16"}),
-    "Crossover-SGD, fp16": Entrant("Horovod, fp16", {"wire_dtype": "float16"}),
-    "Horovod, 4 hosts of 2": Entrant(hosts=4),
-    "Crossover-SGD, 4 groups of 2": Entrant("Horovod, 4 hosts of 2", hosts=4),
+    **METHODS,
+    **POWERSGD,
+    AUTO: Entrant(OURS, {"recipe": "auto"}),
+    INT4: Entrant(OURS, {"wire_dtype": "int4"}),
+    "Keras: Horovod": Entrant(HOROVOD_KERAS),
+    "Keras: Horovod, fp16": Entrant(HOROVOD_KERAS, {"compression": "fp16"}),
+    f"Keras: {AUTO}": Entrant(OURS_KERAS, {"recipe": "auto"}),
 }

@@ -1,132 +1,159 @@
-"""One rank of ``benchmarks.papers``: trains a ResNet-8 on Fashion-MNIST, once for each entrant.
+"""One rank of ``benchmarks.papers`` under PyTorch: trains once for each case.
 
-Its argument is a JSON object with the entrants' names, which share a library, the file for their
-runs, and the settings. Models are copied during training and tested afterwards, off the clock.
+Its argument is a JSON object with the cases, which share a library, and the file for their runs.
+Models are copied during training and tested afterwards, off the clock.
 """
 
 from __future__ import annotations
 
 import copy
 import json
-import math
+import os
 import sys
 import time
 from collections.abc import Iterator
 from importlib import import_module
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
 
-from benchmarks.papers.entrants import BATCH, DATA, ENTRANTS, LEARNING_RATE, Entrant
+from benchmarks.papers.cases import FORWARD, Case, Run, append_run, times_of
+from benchmarks.papers.entrants import DATA, DDP, ENTRANTS
+from benchmarks.papers.tasks import TASKS
+from benchmarks.race.ddp_hooks import overlapping_powersgd
 
-TESTED_AT = 0.1, 0.2, 0.35, 0.5, 0.6, 0.7, 0.75, 0.8, 0.85, 0.9, 0.95, 1.0
-WARM_UP = 0.05
+RANK, SIZE = (int(os.environ[f"OMPI_COMM_WORLD_{name}"]) for name in ("RANK", "SIZE"))
+
+DDP_BUCKETS = 4
+"""As many as DDP's default makes of ResNet-50, so that PowerSGD overlaps with backward."""
 
 
-def mapped(name: str) -> Tensor:
+class Sleep:
+    """Stretches a step: sleeps before forward, and before the backward of each convolution."""
+
+    def __init__(self, model: nn.Module) -> None:
+        convolutions = (one for one in model.modules() if isinstance(one, nn.Conv2d))
+        self._layers = [one for one in convolutions if one.kernel_size != (1, 1)]
+        self._backward = 0.0
+        for layer in self._layers:
+            layer.register_forward_hook(self._hook_backward)
+
+    def begin_step(self, seconds: float) -> None:
+        """Sleep for the forward pass of a step of that length."""
+        self._backward = (1 - FORWARD) * seconds
+        time.sleep(FORWARD * seconds)
+
+    def _hook_backward(self, layer: nn.Module, inputs: Any, output: Any) -> None:
+        if self._backward:
+            output.register_hook(lambda _: time.sleep(self._backward / len(self._layers)))
+
+
+def mapped(case: Case, name: str) -> Tensor:
     """Return one of the data set's arrays."""
-    return torch.from_numpy(np.load(DATA / f"{name}.npy", mmap_mode="c"))
+    return torch.from_numpy(np.load(DATA / case.task / f"{name}.npy", mmap_mode="c"))
 
 
-def convolution(inputs: int, outputs: int, size: int = 3, stride: int = 1) -> nn.Module:
-    """Return a convolution with batch norm."""
-    layer = nn.Conv2d(inputs, outputs, size, stride, size // 2, bias=False)
-    return nn.Sequential(layer, nn.BatchNorm2d(outputs))
-
-
-class Block(nn.Module):
-    """A residual block, which halves the image if it doubles the channels."""
-
-    def __init__(self, inputs: int, outputs: int) -> None:
-        super().__init__()
-        stride = outputs // inputs
-        self.first = convolution(inputs, outputs, stride=stride)
-        self.second = convolution(outputs, outputs)
-        self.shortcut = convolution(inputs, outputs, 1, stride) if stride > 1 else nn.Identity()
-
-    def forward(self, x: Tensor) -> Tensor:
-        """Add the two convolutions' output to their input."""
-        return torch.relu(self.second(self.first(x).relu()) + self.shortcut(x))
-
-
-def resnet8() -> nn.Module:
-    """Return a ResNet with 78,000 weights, whose stem quarters the image as ResNet-50's does."""
-    blocks = Block(16, 16), Block(16, 32), Block(32, 64)
-    head = nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10)
-    return nn.Sequential(convolution(1, 16, 7, 4), nn.ReLU(), *blocks, *head)
-
-
-def batches(hvd: Any, rows: int, seed: int) -> Iterator[Tensor]:
+def batches(rows: int, batch: int, seed: int) -> Iterator[Tensor]:
     """Yield the indices of this rank's batches, epoch after epoch."""
     generator = torch.Generator().manual_seed(seed)
-    whole = rows - rows % (BATCH * hvd.size())
+    whole = rows - rows % (batch * SIZE)
     while True:
         order = torch.randperm(rows, generator=generator)[:whole]
-        yield from order.view(-1, hvd.size(), BATCH)[:, hvd.rank()]
+        yield from order.view(-1, SIZE, batch)[:, RANK]
+
+
+def total(library: Any, tensor: Tensor) -> Tensor:
+    """Return the sum over all ranks."""
+    if library is torch.distributed:
+        library.all_reduce(tensor)
+        return tensor
+    summed: Tensor = library.allreduce(tensor, op=library.Sum)
+    return summed
 
 
 @torch.no_grad()
-def accuracy_of_mean(hvd: Any, state: dict[str, Tensor]) -> float:
-    """Return the test accuracy of the mean of all ranks' weights and batch norm statistics."""
+def test_mean(library: Any, case: Case, state: dict[str, Tensor]) -> tuple[float, float]:
+    """Return test accuracy and loss of the mean of all ranks' weights and batch norm statistics."""
     floats = [tensor for tensor in state.values() if tensor.is_floating_point()]
-    mean = hvd.allreduce(nn.utils.parameters_to_vector(floats))
+    mean = total(library, nn.utils.parameters_to_vector(floats)) / SIZE
     nn.utils.vector_to_parameters(mean, floats)
-    model = resnet8().eval()
+    model = TASKS[case.task].model().eval()
     model.load_state_dict(state)
-    labels, mine = mapped("test_labels"), slice(hvd.rank(), None, hvd.size())
-    images = mapped("test_inputs")[mine, None]
-    found = torch.cat([model(part).argmax(1) for part in images.split(125)])
-    right = (found == labels[mine]).sum()
-    return int(hvd.allreduce(right, op=hvd.Sum)) / len(labels)
+    inputs = mapped(case, "test_inputs")[RANK::SIZE]
+    labels = mapped(case, "test_labels")[RANK::SIZE].flatten().long()
+    scores = torch.cat([model(part) for part in inputs.split(125)])
+    right = (scores.argmax(1) == labels).sum()
+    mine = [right, cross_entropy(scores, labels, reduction="sum"), len(labels)]
+    correct, loss, count = total(library, torch.tensor(mine, dtype=torch.float64)).tolist()
+    return correct / count, loss / count
 
 
-def train(hvd: Any, entrant: Entrant, seed: int, steps: int) -> dict[str, list[float]]:
-    """Train once; return the seconds and the test accuracy at each part in ``TESTED_AT``."""
-    images, labels = mapped("inputs")[:, None], mapped("labels")
-    torch.manual_seed(seed)
-    model = resnet8()
-    options = {**entrant.options, "seed": seed} if entrant.baseline else dict(entrant.options)
-    options["compression"] = getattr(hvd.Compression, options.get("compression", "none"))
-    sgd = torch.optim.SGD(model.parameters(), LEARNING_RATE, momentum=0.9, weight_decay=5e-4)
-    tested = {math.ceil(part * steps) for part in TESTED_AT}
-    seconds, states = [], []
+def distributed(library: Any, case: Case, model: nn.Module, optimizer: Any) -> tuple[Any, Any]:
+    """Return the model and the optimizer, as the entrant's library wraps them."""
+    entrant = ENTRANTS[case.entrant]
+    options = dict(entrant.options)
+    if entrant.library == DDP:
+        return overlapping_powersgd(model, options["rank"], DDP_BUCKETS), optimizer
+    if entrant.gossips:
+        options["seed"] = case.seed
+    options["compression"] = getattr(library.Compression, options.get("compression", "none"))
+    return model, library.DistributedOptimizer(optimizer, model.named_parameters(), **options)
 
-    hvd.barrier()
+
+def train(library: Any, case: Case) -> Run:
+    """Train once; return the times, the curve of the test accuracy, and the final test loss."""
+    task, entrant = TASKS[case.task], ENTRANTS[case.entrant]
+    inputs, labels = mapped(case, "inputs"), mapped(case, "labels")
+    torch.manual_seed(case.seed)
+    model = task.model()
+    optimizer = task.optimizer(model.parameters())
+    rate, tested = optimizer.defaults["lr"], case.tested_steps
+    sleep, sleeps = Sleep(model), case.sleeps[:, RANK]
+    order = batches(len(labels), task.batch, case.seed)
+    ends, states = [], []
+
+    library.barrier()
     began = time.perf_counter()
-    optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), **options)
-    for step, rows in zip(range(1, steps + 1), batches(hvd, len(labels), seed), strict=False):
-        factor = min(1, step / steps / WARM_UP) * (1 + math.cos(math.pi * step / steps)) / 2
-        optimizer.param_groups[0]["lr"] = LEARNING_RATE * factor
+    wrapped, optimizer = distributed(library, case, model, optimizer)
+    gossip: Any = getattr(optimizer, "gossip", None)
+    for step, rows in zip(range(1, case.steps + 1), order, strict=False):
+        optimizer.param_groups[0]["lr"] = rate * case.rate_factor(step)
         optimizer.zero_grad()
-        loss: Any = nn.functional.cross_entropy(model(images[rows]), labels[rows])
-        if options.get("method") == "gossip_aga":
-            optimizer.gossip.report_loss(loss)
+        sleep.begin_step(sleeps[step - 1])
+        loss: Any = cross_entropy(wrapped(inputs[rows]), labels[rows].flatten().long())
+        if entrant.options.get("method") == "gossip_aga":
+            gossip.report_loss(loss)
         loss.backward()
         optimizer.step()
-        if entrant.baseline and step == steps:
-            hvd.average_parameters(model)
-            optimizer.gossip.close()
+        if gossip and step == case.steps:
+            library.average_parameters(model)
+            gossip.close()
+        ends.append(time.perf_counter())
         if step in tested:
-            seconds.append(round(time.perf_counter() - began, 2))
             states.append(copy.deepcopy(model.state_dict()))
-    return {"seconds": seconds, "accuracy": [accuracy_of_mean(hvd, state) for state in states]}
+    accuracies, losses = zip(*(test_mean(library, case, state) for state in states), strict=True)
+    return {**times_of(case, began, ends), "accuracy": accuracies, "loss": round(losses[-1], 5)}
 
 
-def main(names: list[str], file: str, **settings: Any) -> None:
-    """Train each entrant, and append its run to the file."""
-    hvd = import_module(ENTRANTS[names[0]].library)
-    hvd.init()
+def main(cases: list[list[Any]], file: str, about: dict[str, str]) -> None:
+    """Train each case, and append its run to the file."""
+    library = import_module(ENTRANTS[cases[0][0]].library)
+    if library is torch.distributed:
+        library.init_process_group("gloo", rank=RANK, world_size=SIZE)
+    else:
+        library.init()
     torch.optim.SGD([torch.zeros(1)], 0.1)  # The first optimizer imports for seconds.
-    for name in names:
-        curve = train(hvd, ENTRANTS[name], settings["seed"], settings["steps"])
-        if hvd.rank() == 0:
-            with Path(file).open("a", encoding="utf-8") as runs:
-                print(json.dumps({"entrant": name, **settings, **curve}), file=runs)
-            print(f"{name}: {curve['accuracy'][-1]:.2%} in {curve['seconds'][-1]} s", flush=True)
-    hvd.shutdown()
+    for case in map(Case._make, cases):
+        measured = train(library, case)
+        if RANK == 0:
+            append_run(file, case, about, measured)
+    if library is torch.distributed:
+        library.destroy_process_group()
+    else:
+        library.shutdown()
 
 
 if __name__ == "__main__":

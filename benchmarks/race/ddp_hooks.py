@@ -19,3 +19,21 @@ def data_parallel(
         state = powerSGD_hook.PowerSGDState(None, rank, start_powerSGD_iter=2)
         made.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     return made
+
+
+def overlapping_powersgd(model: torch.nn.Module, rank: int, buckets: int) -> Any:
+    """Return DDP with PowerSGD in about so many buckets, which travel during backward.
+
+    The hook waits for its all-reduces in Gloo's threads, so two buckets in one process group
+    deadlock. Here each bucket has a group of its own.
+    """
+    nbytes = sum(weights.nbytes for weights in model.parameters())
+    made = data_parallel(model, broadcast_buffers=False, bucket_cap_mb=nbytes / buckets / 2**20)
+    groups = [torch.distributed.new_group() for _ in range(buckets + 1)]
+
+    def hook(state, bucket):  # type: ignore[no-untyped-def]  # DDP refuses postponed annotations.
+        state.process_group = groups[bucket.index()]
+        return powerSGD_hook.powerSGD_hook(state, bucket)
+
+    made.register_comm_hook(powerSGD_hook.PowerSGDState(None, rank, start_powerSGD_iter=2), hook)
+    return made

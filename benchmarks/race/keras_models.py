@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
@@ -11,17 +12,22 @@ import tensorflow as tf
 from keras import layers
 
 BLOCKS_OF_RESNET_50 = (3, 4, 6, 3)
+RESNET_8_SLEEPS = 7
 
 
 class HorovodModel(keras.Model):  # type: ignore[misc]
     """Uses Horovod's tape, since its ``DistributedOptimizer`` averages nothing under Keras 3."""
+
+    compression = "none"
 
     def train_step(self, data: Any) -> dict[str, Any]:
         """Make one step with the mean gradient of all ranks."""
         images, labels = data
         with tf.GradientTape() as tape:
             loss = self.compute_loss(y=labels, y_pred=self(images, training=True))
-        tape = import_module("horovod.tensorflow").DistributedGradientTape(tape)
+        hvd = import_module("horovod.tensorflow")
+        compression = getattr(hvd.Compression, self.compression)
+        tape = hvd.DistributedGradientTape(tape, compression=compression)
         gradients = tape.gradient(loss, [weight.value for weight in self.trainable_weights])
         self.optimizer.apply(gradients, self.trainable_weights)
         return {"loss": loss}
@@ -39,18 +45,24 @@ def narrow_resnet_50(width: int, sleep: float) -> tuple[Any, Any]:
             y = _convolution(y, 4 * channels, 1)
             x = layers.ReLU()(y + (x if block else _convolution(x, 4 * channels, 1)))
             if sleep:
-                x = _sleeping(sleep / sum(BLOCKS_OF_RESNET_50))(x)
+                x = _sleeping(lambda: sleep / sum(BLOCKS_OF_RESNET_50))(x)
     return images, layers.Dense(10)(layers.GlobalAveragePooling2D()(x))
 
 
-def small_resnet() -> tuple[Any, Any]:
-    """Return input and output of a ResNet-10 for grey images of 14 × 14 pixels."""
-    images = layers.Input((14, 14, 1))
-    x = layers.ReLU()(_convolution(images, 16, 3))
-    for channels, stride in ((16, 1), (32, 2), (64, 2), (128, 2)):
-        y = layers.ReLU()(_convolution(x, channels, 3, stride))
+def resnet_8(sleep: Callable[[], float]) -> tuple[Any, Any]:
+    """Return input and output of the ResNet of ``benchmarks.papers``.
+
+    ``sleep`` returns the seconds for which the backward of a convolution sleeps, except in the
+    shortcuts.
+    """
+    images = layers.Input((28, 28))
+    x = layers.Reshape((28, 28, 1))(images)
+    x = layers.ReLU()(_sleeping(sleep)(_convolution(x, 16, 7, 4)))
+    for channels, stride in ((16, 1), (32, 2), (64, 2)):
+        y = layers.ReLU()(_sleeping(sleep)(_convolution(x, channels, 3, stride)))
         y = _convolution(y, channels, 3)
-        x = layers.ReLU()(y + (x if stride == 1 else _convolution(x, channels, 1, stride)))
+        y = y + (x if stride == 1 else _convolution(x, channels, 1, stride))
+        x = _sleeping(sleep)(layers.ReLU()(y))
     return images, layers.Dense(10)(layers.GlobalAveragePooling2D()(x))
 
 
@@ -59,11 +71,11 @@ def _convolution(x: Any, channels: int, size: int, stride: int = 1) -> Any:
     return layers.BatchNormalization(momentum=0.9)(x)
 
 
-def _sleeping(seconds: float) -> Any:
+def _sleeping(seconds: Callable[[], float]) -> Any:
     """Return a layer whose backward stands for a GPU's time; like a kernel, it is stateless."""
 
     def sleep(gradient: Any) -> Any:
-        time.sleep(seconds)
+        time.sleep(seconds())
         return gradient
 
     def backward(gradient: Any) -> Any:

@@ -125,7 +125,7 @@ def horovodrun(bed: Testbed, ranks: int) -> list[str]:
         "-H",
         bed.slots(ranks),
         "--network-interface",
-        LINK,
+        LINK if len(bed.hosts) > 1 else "lo",
     ]
     return ["horovodrun", *where, "--mpi", "--disable-cache", HOROVODRUN_BINDING]
 

@@ -1,61 +1,68 @@
-"""The comparison of ``make papers``: its arithmetic, its stored runs, and the pages with them."""
+"""The comparisons of ``make papers``: their arithmetic, their stored runs, and their pages."""
 
 import json
-from itertools import product
 
 import pytest
 
 from benchmarks.papers import __main__ as command
-from benchmarks.papers import report
-from benchmarks.papers.entrants import ENTRANTS, SEEDS
+from benchmarks.papers import launch, slow_link
+from benchmarks.papers.cases import Case, read_runs, times_of
+from benchmarks.papers.entrants import AUTO, MODEL_BYTES
 from benchmarks.race.saving import ROOT
 from tools.tables import outdated
 
 
-def run_of(entrant, seed, seconds, accuracy):
-    return {"entrant": entrant, "seed": seed, "seconds": seconds, "accuracy": accuracy}
-
-
 @pytest.mark.prose
 def test_the_pages_show_the_stored_runs():
-    assert not outdated(report.TABLES), "run: make results ARGS=--only"
-    assert "<!-- table: papers_sentence -->" in (ROOT / "README.md").read_text()
-    assert "<!-- table: papers -->" in (ROOT / "docs/reference/results.md").read_text()
+    assert not outdated(command.TABLES), "run: make results ARGS=--only"
+    pages = (ROOT / "README.md").read_text() + (ROOT / "docs/reference/results.md").read_text()
+    assert [name for name in command.TABLES if pages.count(f"<!-- table: {name} -->") != 1] == []
 
 
-def test_each_entrant_has_one_run_for_each_seed_with_the_defaults_on_a_clean_commit():
-    runs, defaults = report.read_runs(), command.options().parse_args([])
-    assert sorted((run["entrant"], run["seed"]) for run in runs) == sorted(product(ENTRANTS, SEEDS))
-    assert {(run["steps"], run["megabits"]) for run in runs} == {
-        (defaults.steps, defaults.megabits)
-    }
-    assert {len(run["about"]["commit"]) for run in runs} == {12}
+def test_each_case_has_one_run_on_a_clean_commit():
+    runs = read_runs()
+    assert {*runs} == {case for part in command.PARTS.values() for case in part.cases()}
+    assert {len(run["about"]["commit"]) for run in runs.values()} == {12}
 
 
-@pytest.mark.parametrize(("target", "seconds"), [(0.1, 10), (0.7, 15), (0.85, 37.5), (0.95, None)])
-def test_the_time_to_a_target_is_that_of_the_first_crossing(target, seconds):
-    curve = report.Curve([run_of("SGP", 1, [10, 20, 30, 40], [0.6, 0.8, 0.7, 0.9])], "SGP")
-    assert curve.seconds_to(target) == pytest.approx(seconds)
+def test_a_copy_of_the_model_takes_five_times_the_sleep_of_a_step():
+    tasks = pytest.importorskip("benchmarks.papers.tasks")
+    assert 4 * sum(weights.numel() for weights in tasks.resnet8().parameters()) == MODEL_BYTES
+    transfer = 8e-6 * MODEL_BYTES / slow_link.MEGABITS
+    assert transfer / slow_link.SLEEP == pytest.approx(5, rel=0.01)
 
 
-def test_a_row_names_the_seed_that_never_reaches_the_target():
-    runs = [
-        *(run_of("Horovod", seed, [100, 200], [0.897, 0.903]) for seed in (1, 2)),
-        run_of("SGP", 1, [50, 100], [0.89, 0.93]),
-        run_of("SGP", 2, [50, 100], [0.89, 0.89]),
-    ]
-    assert "| SGP | 91.00 ±2.00 | 100 ±0 | 75 | 2.00 | 2.40, never |" in report.table(runs)
+def test_the_whole_run_has_the_first_step_and_the_merge_and_a_later_step_has_neither():
+    times = times_of(Case("SGP", 1, 6), began=100, ends=[110, 113, 116, 117, 118, 125])
+    assert times == {"seconds": [25], "step": 3, "later_step": 1}
+
+
+def test_a_row_has_the_speed_up_of_whole_runs_and_the_paired_difference_in_accuracy():
+    def run_of(case):
+        ours = case.entrant == AUTO
+        accuracy = 0.8 + case.seed / 100 - 0.002 * ours
+        seconds = 100 if ours else 400 if case.megabits else 1
+        return {"seconds": [seconds], "accuracy": [accuracy], "loss": 0.5, "later_step": 0.25}
+
+    table = slow_link.table({case: run_of(case) for case in slow_link.cases()})
+    assert f"| {AUTO} | 100 ±0 | 4.00 | 82.80 (−0.20 ±0.00) | 0.500 | 250 ±0 |" in table
+
+
+def test_a_trial_is_described_by_words():
+    trial = command.trial_of("recipe=auto", "steps=7", "sleep=0.5", "delays=jitter")
+    assert trial == Case(AUTO, 0, 7, sleep=0.5, delays="jitter")
+    with pytest.raises(ValueError, match="the settings are seed, steps"):
+        command.trial_of("SGP", "step=7")
 
 
 def test_only_runs_that_are_not_stored_are_made(monkeypatch, tmp_path):
-    def launch(names, file, settings):
-        jobs.append(names)
+    def store(cases, file):
+        jobs.append([case.entrant for case in cases])
         with file.open("a") as runs:
-            runs.writelines(json.dumps({"entrant": name, **settings}) + "\n" for name in names)
+            runs.writelines(json.dumps(case._asdict()) + "\n" for case in cases)
 
     jobs, file = [], tmp_path / "runs.jsonl"
-    monkeypatch.setattr(command, "launch", launch)
-    command.measure(["Horovod", "SGP"], file, seed=1)
-    command.measure(["SGP", "Gossip-PGA", "GossipGraD"], file, seed=1)
-    command.measure(["SGP"], file, seed=2)
+    monkeypatch.setattr(launch, "launch", store)
+    for seed, *names in (1, "Horovod", "SGP"), (1, "SGP", "Gossip-PGA", "GossipGraD"), (2, "SGP"):
+        launch.measure([Case(name, seed, 10) for name in names], file)
     assert jobs == [["Horovod"], ["SGP"], ["Gossip-PGA", "GossipGraD"], ["SGP"]]

@@ -1,0 +1,109 @@
+"""One rank of ``benchmarks.papers`` under Keras: trains the ResNet by ``fit``, once for each case.
+
+It has the argument, the model and the schedule of ``program.py``, and tests only at the end.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from importlib import import_module
+from typing import Any
+
+import keras
+import numpy as np
+import tensorflow as tf
+
+from benchmarks.papers.cases import FORWARD, Case, Run, append_run, times_of
+from benchmarks.papers.entrants import BATCH, DATA, ENTRANTS, LEARNING_RATE, MOMENTUM
+from benchmarks.race.keras_models import RESNET_8_SLEEPS, HorovodModel, resnet_8
+
+LOSS = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
+
+
+class Steps(keras.callbacks.Callback):  # type: ignore[misc]
+    """Sets each step's learning rate and sleep, and keeps the time at which the step begins."""
+
+    def __init__(self, case: Case, rank: int) -> None:
+        super().__init__()
+        self._case, self._sleeps = case, case.sleeps[:, rank]
+        self._backward = 0.0
+        self.starts: list[float] = []
+
+    def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
+        """Sleep for the forward pass."""
+        self.starts.append(time.perf_counter())
+        self.model.optimizer.learning_rate = LEARNING_RATE * self._case.rate_factor(batch + 1)
+        self._backward = (1 - FORWARD) * self._sleeps[batch]
+        time.sleep(FORWARD * self._sleeps[batch])
+
+    def layer_seconds(self) -> float:
+        """Return for how long the backward of a convolution sleeps in this step."""
+        return self._backward / RESNET_8_SLEEPS
+
+
+def mapped(name: str) -> Any:
+    """Return one of the data set's arrays."""
+    return np.load(DATA / "images" / f"{name}.npy", mmap_mode="r")
+
+
+def batches(hvd: Any, seed: int) -> Any:
+    """Return this rank's shard as an endless data set."""
+    mine = slice(hvd.rank(), None, hvd.size())
+    data = tf.data.Dataset.from_tensor_slices((mapped("inputs")[mine], mapped("labels")[mine]))
+    options = tf.data.Options()
+    options.autotune.enabled = False
+    return data.shuffle(len(data), seed).repeat().batch(BATCH, True).with_options(options)
+
+
+def test(hvd: Any, model: Any) -> tuple[float, float]:
+    """Return test accuracy and loss of the model, with the mean of all batch norm statistics."""
+    tensorflow = import_module(hvd.__name__.replace(".keras", ".tensorflow"))
+    for statistic in model.non_trainable_weights:
+        statistic.assign(tensorflow.allreduce(tf.identity(statistic)))
+    mine = slice(hvd.rank(), None, hvd.size())
+    scores, labels = model(mapped("test_inputs")[mine]).numpy(), mapped("test_labels")[mine]
+    found = [np.mean(scores.argmax(1) == labels), float(LOSS(labels, scores))]
+    accuracy, loss = tensorflow.allreduce(tf.constant(found, tf.float64)).numpy().tolist()
+    return accuracy, loss
+
+
+def train(hvd: Any, case: Case) -> Run:
+    """Train once; return the times, and the final test accuracy and loss."""
+    entrant, steps = ENTRANTS[case.entrant], Steps(case, hvd.rank())
+    keras.utils.set_random_seed(case.seed)  # All ranks begin with the same weights.
+    layers, data = resnet_8(steps.layer_seconds), batches(hvd, case.seed)
+    optimizer = keras.optimizers.SGD(LEARNING_RATE, MOMENTUM)
+    if entrant.gossips:
+        model, callbacks = keras.Model(*layers), [steps, hvd.callbacks.GossipCallback()]
+        optimizer = hvd.DistributedOptimizer(optimizer, seed=case.seed, **entrant.options)
+    else:
+        model, callbacks = HorovodModel(*layers), [steps]
+        model.compression = entrant.options.get("compression", "none")
+    model.compile(optimizer, LOSS)
+    optimizer.build(model.trainable_weights)  # Otherwise the step is traced twice.
+
+    hvd.allreduce(tf.zeros(1))
+    began = time.perf_counter()
+    model.fit(data, steps_per_epoch=case.steps, shuffle=False, verbose=0, callbacks=callbacks)
+    times = times_of(case, began, [*steps.starts[1:], time.perf_counter()])
+    accuracy, loss = test(hvd, model)
+    return {**times, "seconds": times["seconds"][-1:], "accuracy": [accuracy], "loss": loss}
+
+
+def main(cases: list[list[Any]], file: str, about: dict[str, str]) -> None:
+    """Train each case, and append its run to the file."""
+    tf.config.threading.set_intra_op_parallelism_threads(1)
+    tf.config.threading.set_inter_op_parallelism_threads(4)
+    hvd = import_module(ENTRANTS[cases[0][0]].library)
+    hvd.init()
+    for case in map(Case._make, cases):
+        measured = train(hvd, case)
+        if hvd.rank() == 0:
+            append_run(file, case, about, measured)
+    hvd.shutdown()
+
+
+if __name__ == "__main__":
+    main(**json.loads(sys.argv[1]))

@@ -1,0 +1,153 @@
+"""``recipe="auto"`` against Horovod in fp16 and PowerSGD: the cases, their tables and the picture.
+
+The testbed has the proportions of ResNet-50 on gigabit Ethernet: one float32 copy of the model
+takes five times as long on the link as a step computes. All settings were fixed before the runs,
+in trials with the seed 0.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from benchmarks.papers.cases import SAVED, Case, Runs, finals, read_runs, spread
+from benchmarks.papers.entrants import AUTO, INT4, MODEL_BYTES, POWERSGD, RANKS
+from benchmarks.studies.claims import Interval
+from benchmarks.studies.pictures import COLOURS, MARKERS, picture
+from tools.tables import Tables, markdown
+
+SEEDS = 1, 2, 3, 4, 5
+STEPS, TEXT_STEPS, TIMED_STEPS = 400, 300, 60
+SLEEP, TRANSFER_OVER_COMPUTE = 0.2, 5
+
+MEGABITS = round(8e-6 * MODEL_BYTES / (TRANSFER_OVER_COMPUTE * SLEEP), 1)
+BASELINE = "Horovod, fp16"
+PYTORCH = BASELINE, AUTO, *POWERSGD
+KERAS = f"Keras: {BASELINE}", f"Keras: {AUTO}"
+
+ON_TEXT = {BASELINE: BASELINE, AUTO: INT4, "PowerSGD, rank 4": "PowerSGD, rank 4"}
+"""Who trains the transformer for each row. Without a link, ``"auto"`` would choose nothing, so it
+is given what it chooses on the slow link."""
+
+
+def on_link(name: str) -> list[Case]:
+    """Return the timed runs. The values of ``"auto"`` depend on the link, so it has every seed."""
+    seeds = SEEDS if name == AUTO else SEEDS[:1]
+    return [Case(name, seed, STEPS, MEGABITS, sleep=SLEEP) for seed in seeds]
+
+
+def by_seed(name: str) -> list[Case]:
+    """Return a run for each seed; those that are not timed have no link and no sleep."""
+    timed = on_link(name)
+    return timed + [Case(name, seed, STEPS) for seed in SEEDS[len(timed) :]]
+
+
+def on_text(name: str) -> list[Case]:
+    """Return the runs of the transformer for a row."""
+    trainers = [ON_TEXT[name]] if name in ON_TEXT else []
+    return [Case(one, seed, TEXT_STEPS, task="text") for one in trainers for seed in SEEDS]
+
+
+def on_fast_link(name: str) -> Case:
+    """Return a short run on a link that is ten times as fast."""
+    return Case(name, SEEDS[0], TIMED_STEPS, 10 * MEGABITS, sleep=SLEEP)
+
+
+ALONE = Case("Horovod", SEEDS[0], TIMED_STEPS, ranks=1, sleep=SLEEP)
+
+
+def cases() -> list[Case]:
+    """Return all runs."""
+    found = [ALONE]
+    for name in PYTORCH:
+        found += [*by_seed(name), *on_text(name), on_fast_link(name)]
+    return found + [case for name in KERAS for case in on_link(name)]
+
+
+def speed_up(runs: Runs, name: str, baseline: str) -> float:
+    """Return the time of the baseline's whole run, divided by this entrant's."""
+    theirs, own = (finals(runs, on_link(one), "seconds").mean() for one in (baseline, name))
+    return float(theirs / own)
+
+
+def _against_baseline(own: np.ndarray, theirs: np.ndarray, digits: int) -> str:
+    """Return the mean, and the paired difference ± its 95 % interval."""
+    if np.array_equal(own, theirs):
+        return f"{own.mean():.{digits}f}"
+    difference = Interval.of(list(own - theirs))
+    gap = f"{difference.mean:+.{digits}f} ±{difference.half:.{digits}f}".replace("-", "−")
+    return f"{own.mean():.{digits}f} ({gap})"
+
+
+def table(runs: Runs) -> str:
+    """Return the whole runs under PyTorch and Keras."""
+    rows = []
+    for name in (*PYTORCH, *KERAS):
+        baseline = BASELINE if name in PYTORCH else KERAS[0]
+        seeded = by_seed if name in PYTORCH else on_link
+        own, theirs = (100 * finals(runs, seeded(one), "accuracy") for one in (name, baseline))
+        rows.append(
+            [
+                f"**{name}**" if name == baseline else name,
+                spread(finals(runs, on_link(name), "seconds"), 0),
+                f"{speed_up(runs, name, baseline):.2f}",
+                _against_baseline(own, theirs, 2) if len(own) > 1 else f"{own[0]:.2f}",
+                f"{finals(runs, seeded(name), 'loss').mean():.3f}",
+                spread(1e3 * finals(runs, on_link(name), "later_step"), 0),
+            ]
+        )
+    head = ["", "whole run, s", "speed-up", "final accuracy, %", "test loss", "a step, ms"]
+    alone = f"A step of one machine alone takes {1e3 * runs[ALONE]['later_step']:.0f} ms."
+    return f"{markdown(head, rows)}\n{alone}\n"
+
+
+def further_table(runs: Runs) -> str:
+    """Return the transformer's loss, and the step on the faster link."""
+    theirs = finals(runs, on_text(BASELINE), "loss")
+    rows = [
+        [
+            name,
+            _against_baseline(finals(runs, text, "loss"), theirs, 3) if text else "",
+            f"{1e3 * runs[on_fast_link(name)]['later_step']:.0f}",
+        ]
+        for name in PYTORCH
+        for text in [on_text(name)]
+    ]
+    return markdown(["", "transformer: test loss", "as on 10 Gbit/s: a step, ms"], rows)
+
+
+def sentence(runs: Runs) -> str:
+    """Return README's sentence."""
+    ours, theirs = (100 * finals(runs, by_seed(one), "accuracy").mean() for one in (AUTO, BASELINE))
+    return (
+        f"On {RANKS} hosts with a slow link, a small ResNet trains "
+        f"**{speed_up(runs, AUTO, BASELINE):.1f} times as fast as with Horovod in fp16**, to an "
+        f"accuracy of {ours:.1f} % against {theirs:.1f} % "
+        "([results](docs/reference/results.md#one-option-against-horovod-in-fp16)).\n"
+    )
+
+
+def plot(runs: Runs) -> None:
+    """Draw the accuracy against seconds, for the first seed."""
+    with picture(SAVED.with_name("slow_link.png"), (8, 3.4)) as axes:
+        for name, colour, marker in zip(
+            (AUTO, BASELINE), (COLOURS[0], COLOURS[-1]), MARKERS, strict=False
+        ):
+            run = runs[on_link(name)[0]]
+            seconds, accuracy = run["seconds"], 100 * np.array(run["accuracy"])
+            label = f"{name.strip('`')}: {accuracy[-1]:.1f} % after {seconds[-1]:.0f} s"
+            axes.plot(seconds, accuracy, color=colour, marker=marker, markersize=4, label=label)
+        axes.set(xlabel="seconds", ylabel="test accuracy, %", xlim=(0, None))
+        axes.set_title(f"ResNet-8 on Fashion-MNIST, {RANKS} hosts with a slow link, one seed")
+        axes.legend(frameon=False, loc="lower right")
+
+
+def report(runs: Runs) -> str:
+    """Return all tables."""
+    return f"{table(runs)}\n{further_table(runs)}"
+
+
+TABLES: Tables = {
+    "slow_link": lambda: table(read_runs()),
+    "slow_link_further": lambda: further_table(read_runs()),
+    "slow_link_sentence": lambda: sentence(read_runs()),
+}

@@ -1,0 +1,61 @@
+"""What PyTorch's entrants train: a ResNet on images, and a transformer on text."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from benchmarks.papers.entrants import BATCH, LEARNING_RATE, MOMENTUM, WEIGHT_DECAY
+from gossip_hvd.torch.problems.transformer import Transformer
+
+
+def convolution(inputs: int, outputs: int, size: int = 3, stride: int = 1) -> nn.Module:
+    """Return a convolution with batch norm."""
+    layer = nn.Conv2d(inputs, outputs, size, stride, size // 2, bias=False)
+    return nn.Sequential(layer, nn.BatchNorm2d(outputs))
+
+
+class Block(nn.Module):
+    """A residual block, which halves the image if it doubles the channels."""
+
+    def __init__(self, inputs: int, outputs: int) -> None:
+        super().__init__()
+        stride = outputs // inputs
+        self.first = convolution(inputs, outputs, stride=stride)
+        self.second = convolution(outputs, outputs)
+        self.shortcut = convolution(inputs, outputs, 1, stride) if stride > 1 else nn.Identity()
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Add the two convolutions' output to their input."""
+        return torch.relu(self.second(self.first(x).relu()) + self.shortcut(x))
+
+
+def resnet8() -> nn.Module:
+    """Return a ResNet with 78,000 weights, whose stem quarters the image as ResNet-50's does."""
+    blocks = Block(16, 16), Block(16, 32), Block(32, 64)
+    head = nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10)
+    stem = nn.Unflatten(1, (1, -1)), convolution(1, 16, 7, 4), nn.ReLU()
+    return nn.Sequential(*stem, *blocks, *head)
+
+
+class Task(NamedTuple):
+    """A model, its optimizer, and the rows of a rank's batch."""
+
+    model: Callable[[], nn.Module]
+    optimizer: Callable[[Iterator[nn.Parameter]], torch.optim.Optimizer]
+    batch: int
+
+
+TASKS = {
+    "images": Task(
+        resnet8,
+        partial(torch.optim.SGD, lr=LEARNING_RATE, momentum=MOMENTUM, weight_decay=WEIGHT_DECAY),
+        BATCH,
+    ),
+    # The rate is the best one for all-reduce with this global batch, in the study ``text``.
+    "text": Task(partial(Transformer, 128, 64), partial(torch.optim.AdamW, lr=4e-3), 4),
+}
