@@ -183,8 +183,10 @@ class Model:
         current, before = self.session, getattr(self, "engine", None)
         if before is not None:
             before.close()
-        late = self.options.timing != "atc" and not current.stays_alone
-        progress = ThreadProgress() if late and self.options.progress != "hooks" else None
+        # Blocking gossip among more than two nodes leaves its sends to late receivers to a thread.
+        gossips = not self.method.needs.replicated and len(current.cluster.nodes) > 2
+        polls = (self.options.timing != "atc" or gossips) and not current.stays_alone
+        progress = ThreadProgress() if polls and self.options.progress != "hooks" else None
         self._built = self._engine(layout, memory, progress)
         if progress is not None:
             weakref.finalize(self.engine, progress.retire).atexit = False

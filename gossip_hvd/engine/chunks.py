@@ -204,6 +204,7 @@ class ChunkState:
         copy: this rank's values as they were sent; None if memory keeps them until then.
         in_place: True if applying it must wait for the sends, which read the same memory.
         renewed: True if applying it has put the result into ``copy`` too, for the next round.
+        detached: True if its unfinished sends have memory of their own; see ``late_sends.py``.
         missing: messages that must be complete before it is applied.
         pending: its unfinished sends, plus 1 until it is applied; at 0 its memory is free.
         key: the slot's name and the chunk's index.
@@ -222,6 +223,7 @@ class ChunkState:
     copy: Array | None = None
     in_place: bool = False
     renewed: bool = False
+    detached: bool = False
     missing: int = 0
     pending: int = 0
     key: Key = field(init=False)

@@ -11,7 +11,7 @@ A flight asks the chunk's *coder*, and knows no codec. There is one for each way
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 from threading import Lock
@@ -141,6 +141,12 @@ class Coder:
     def finish(self, state: ChunkState) -> None:
         """Complete the chunk's copy and its message."""
         state.fetched()
+
+    def detach(self, state: ChunkState, sends: Sequence[Message]) -> None:
+        """Give a chunk's unfinished sends a copy of their message, which no round will change."""
+        self.finish(state)
+        for i, message in enumerate(sends):
+            message.data = sends[0].data if i else message.data.copy()
 
     def message(self, state: ChunkState, peer: int, tag: int, data: Bytes) -> Message:
         """What is sent to a peer."""
@@ -381,6 +387,11 @@ class RelativeCoder(EncodingCoder):
             Answer(peer, *self._about("answer", state, bits), state=state)
         )
         return super().message(state, peer, tag, data)
+
+    def detach(self, state: ChunkState, sends: Sequence[Message]) -> None:
+        """Also copy the values, since a receiver that has not answered may need them in full."""
+        super().detach(state, sends)
+        state.copy = self._own(state).copy()
 
     def completed(self, what: str, message: ChunkMessage) -> bool:
         """See ``Coder``."""

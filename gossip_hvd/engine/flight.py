@@ -30,8 +30,9 @@ from gossip_hvd.engine.chunks import Buffers, RangeCopy, SentSnapshot, pageable
 from gossip_hvd.engine.flight_state import FlightState
 from gossip_hvd.engine.gather import DeviceGather, Gather, gather_for
 from gossip_hvd.engine.gradient_copy import GradientCopy
+from gossip_hvd.engine.late_sends import DetachedStage
 from gossip_hvd.engine.spec import RoundSpec
-from gossip_hvd.engine.stage import SMALL_ROUND, Final, StageRun
+from gossip_hvd.engine.stage import Final, StageRun
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.exchange import Message
@@ -44,6 +45,9 @@ VERBS = {
     "reported send": "waits to send to",
     "request": "waits for the request of",
 }
+
+SMALL_ROUND = 1 << 20
+"""Bytes, sent and received, that the sockets hold between two polls however far apart these are."""
 
 RELAXED_PAUSE = 4e-3
 """Seconds between two polls of a small round, if nobody waits for it before the next step."""
@@ -155,6 +159,16 @@ class Flight:
             self._admit_ready_chunks()
             self._advance()
         return self.state is FlightState.DONE
+
+    def detach_from_late_peers(self) -> DetachedStage | None:
+        """Stop waiting for late receivers; return their sends once nothing else is waited for."""
+        if self.state is not FlightState.APPLYING or not self.spec.has_pure_receivers:
+            return None
+        (stage,) = self.stages
+        if stage.done:
+            return None
+        self._forward_chunks(stage, stage.detach_from_late_peers())
+        return DetachedStage(stage, self.spec.where, self._record) if stage.detached else None
 
     def stop_waiting(self) -> None:
         """Count a sparse sum as arrived; ``Update.supply`` has filled in all its messages."""
@@ -329,7 +343,7 @@ class Flight:
     def facts(self) -> Facts:
         """Describe which message of which peer the flight waits for; a timeout reports this."""
         spec, ctx, record = self.spec, self.spec.ctx, self._record
-        current = next((stage for stage in self.stages if not stage.exchange.done), None)
+        current = next((s for s in self.stages if not (s.detached or s.exchange.done)), None)
         waiting: list[tuple[str, Message]] = [
             *(current.exchange.outstanding() if current else ()),
             *(self._gather.outstanding() if self._gather and not current else ()),

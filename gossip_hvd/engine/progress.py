@@ -56,7 +56,14 @@ class Polled(Protocol):
 
 
 class Progress(Protocol):
-    """Polls flights while the program computes, until all their messages are complete."""
+    """Polls flights while the program computes, until all their messages are complete.
+
+    Attributes:
+        continuous: whether it also polls while the program waits for something else, such as a
+            collective. Only then may a step leave its sends to it: a receiver might never get them.
+    """
+
+    continuous: bool
 
     def take(self, flight: Polled) -> None:
         """Poll ``flight`` from now on."""
@@ -76,6 +83,8 @@ class Progress(Protocol):
 
 class CallerProgress:
     """Polls a flight when the caller asks whether it has arrived, for example from a hook."""
+
+    continuous = False
 
     def take(self, flight: Polled) -> None:
         """Do nothing: ``arrived`` polls the flight."""
@@ -111,6 +120,8 @@ class ThreadProgress:
     Each poll takes the GIL from the program, and nobody waits for these flights. So the thread
     polls only every ``LONGEST_PAUSE``, unless bytes flow all the time.
     """
+
+    continuous = True
 
     def __init__(self) -> None:
         self._flights: list[Polled] = []

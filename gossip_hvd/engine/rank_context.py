@@ -31,6 +31,7 @@ from gossip_hvd.engine.chunks import (
     narrow_slots,
     on_wire,
 )
+from gossip_hvd.engine.late_sends import LateSends
 from gossip_hvd.engine.shard_votes import ShardVotes
 from gossip_hvd.engine.values import Values
 from gossip_hvd.methods.plan import Round, Stage
@@ -83,6 +84,7 @@ class RankContext:
         shard: the ranges of addresses that this rank carries, in order.
         values: the payload slots and the method's own arrays.
         buffers: memory for as many flights as may be under way.
+        late_sends: what an earlier round has yet to send to a late receiver.
         rows: those in which a relative codec quantizes the model.
         distances: how far apart nodes are; empty unless the wire has 8 bits or less.
     """
@@ -124,7 +126,7 @@ class RankContext:
         count = ranges[self.ranks]
         self.shard = [self.layout.share(count, i) for i in range(self.index, count, self.ranks)]
         self.values = Values(memory, self.layout, self.shard)
-        self.buffers = [Buffers()]
+        self.buffers, self.late_sends = [Buffers()], LateSends()
         self._carried: dict[tuple[str, int, str, str, str | Codec | None], list[ChunkFormat]] = {}
         self.sending.use_estimator_of(self.asking)
         dtypes = {field.dtype for field in self.layout.fields}
@@ -173,6 +175,7 @@ class RankContext:
             return self
         ctx = replace(self, memory=self.values.memory, **changes)
         ctx.values, ctx.buffers = self.values, [Buffers() for _ in self.buffers]
+        ctx.late_sends = self.late_sends
         return ctx
 
     def on(self, memory: Memory) -> RankContext:

@@ -3,7 +3,7 @@
 ``RoundRunner.run`` does so for every timing and method, with and without fault tolerance. A round
 may have been started during backward, and a delayed one is finished by a later call. A step waits
 for its peers in ``_wait_until_applied`` and ``_wait_until_done``, and under fault tolerance at the
-points that ``membership.py`` lists.
+points that ``membership.py`` lists. It does not wait for a late receiver (``late_sends.py``).
 
 Delayed rounds follow each other chunk by chunk. An applied chunk is final, so it is sent for the
 next round at once, while other chunks are still awaited. So the link never pauses between two
@@ -88,6 +88,7 @@ class RoundRunner:
         self.progress, self.membership = progress or CallerProgress(), membership
         self.flying: list[Flight] = []
         self.early: Flight | None = None
+        self.ctx = ctx
         self.set_context(ctx)
 
     def set_context(self, ctx: RankContext) -> None:
@@ -95,6 +96,7 @@ class RoundRunner:
         for flight in self._in_flight:
             self.progress.release(flight)
             flight.unpin_wire()
+        self.ctx.late_sends.drop()
         method = self.method
         if method.needs.replicated:
             large = LARGE_IF_ROUNDED if method.needs.quantized else ctx.large
@@ -170,6 +172,8 @@ class RoundRunner:
             yield from self._average_vectors(self.vectors)
         else:
             yield from self._exchange(context, previous)
+        if self.ctx.late_sends.blocks_flight_after(self.sequence):
+            yield from self._finish_late_sends()
         yield from self.membership.end_round(number)
 
     def _exchange(self, context: Context, previous: Flight | None) -> Steps:
@@ -255,6 +259,7 @@ class RoundRunner:
             following.admit_chunks_applied_by(flight)
         while not flight.poll() and flight.state < FlightState.GATHERING:
             self.poll()
+            self._detach_from_late_peers(flight)
             if following:
                 following.admit_chunks_applied_by(flight)
                 following.poll()
@@ -267,10 +272,25 @@ class RoundRunner:
         """Wait until a flight is applied, and the ranks of the node have each other's shards."""
         while not flight.poll():
             self.poll()
+            self._detach_from_late_peers(flight)
             yield flight
         self._report_notes(flight)
         if flight.touches_model:
             flight.spec.ctx.values.memory.save(flight.spec.plan.slots)
+
+    def _detach_from_late_peers(self, flight: Flight) -> None:
+        """Leave the sends to late receivers to the background, unless older ones are there."""
+        # A sharded model has no memory to spare, and a round that commits must be complete.
+        if not self.progress.continuous or self.ctx.sharded or self.membership.keeps_state:
+            return
+        late_sends = self.ctx.late_sends
+        if late_sends.poll() and (stage := flight.detach_from_late_peers()):
+            late_sends.hold(stage, self.progress)
+
+    def _finish_late_sends(self) -> Steps:
+        for subject in self.ctx.late_sends.finish():
+            self.poll()
+            yield subject
 
     def _report_notes(self, flight: Flight) -> None:
         """Pass the notes of a flight's peers to the method, unless it has had them."""
@@ -340,6 +360,7 @@ class RoundRunner:
         if isinstance(self.progress, CallerProgress):
             for flight in self._in_flight:
                 self.progress.arrived(flight)
+            self.ctx.late_sends.poll()
 
     @property
     def unapplied(self) -> list[Flight]:
@@ -399,6 +420,7 @@ class RoundRunner:
                 self.ctx.values.memory.load(self.method.writes)
             yield from self._finish_without_applying(early)
         yield from self._finish_flights(self.flying)
+        yield from self._finish_late_sends()
 
     @property
     def sent_snapshot(self) -> SentSnapshot | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass
+from functools import cached_property
 
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
@@ -59,6 +60,18 @@ class RoundSpec:
         self.pipelined = self.standard and self.plan.is_mean and self.plan.slots == (GRADIENTS,)
         self.pipelined |= self.plan.sparse and len(self.plan.stages) == 2
         self.messages: dict[tuple[int, Key], dict[int, Bytes]] = defaultdict(dict)
+
+    @cached_property
+    def has_pure_receivers(self) -> bool:
+        """Whether it is gossip that sends a segment to a node from which it does not receive it.
+
+        Any other receiver has to be waited for anyway, since this node needs its values.
+        """
+        if [stage.rule for stage in self.plan.stages] != ["mix"]:
+            return False
+        (stage,) = self.plan.stages
+        sources = {(transfer.unit, transfer.peer) for transfer in stage.receives}
+        return any((transfer.unit, transfer.peer) not in sources for transfer in stage.sends)
 
     @property
     def where(self) -> str:

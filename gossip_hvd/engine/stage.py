@@ -3,7 +3,8 @@
 A chunk is mixed when it has arrived and, if it was sent in place, its own send is complete: a
 buffer in flight must not change. So a blocking round with one peer in float32 needs one shard of
 extra memory to receive into, and a copy of the small chunks. Other timings, quantization and
-several peers add a snapshot, a quantized copy or more shards.
+several peers add a snapshot, a quantized copy or more shards. For a receiver that is late, the
+messages are copied instead of waited for (``late_sends.py``).
 
 A sparse sum touches messages only. Its first stage sends each node's encoded ``message`` to the
 chunk's owner, and its second the encoded sum to all. Neither changes the model, so both can travel
@@ -34,10 +35,6 @@ from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.methods.plan import SHARED_SLOTS, Stage
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 from gossip_hvd.transport.messages import Expected
-
-SMALL_ROUND = 1 << 20
-"""Bytes, sent and received, that the sockets hold between two polls however far apart these are.
-So few are not sent peer after peer: waiting for a late peer costs more than the order gains."""
 
 Final = Iterator[ChunkState]
 """Does some work, and yields each chunk as soon as the stage will not change it any more."""
@@ -79,6 +76,7 @@ class StageRun:
         notes: of all peers so far, by node; filled as they arrive.
         nbytes: of all its messages, in both directions.
         exchange: carries the messages.
+        detached: whether its round has left the remaining sends to another thread.
     """
 
     def __init__(
@@ -95,6 +93,7 @@ class StageRun:
         self.waiting = dict(self.chunks)
         self.fetching: deque[tuple[list[ChunkState], Event]] = deque()
         self.open: dict[Key, ChunkState] = {}
+        self.detached = False
         # A chunk's change is computed on arrival, unless applying it needs ŷ and r separately, or
         # the changes would take one more shard of a sharded model.
         needs_parts = spec.predicted if ctx.wire_dtype is None else ctx.sharded
@@ -114,7 +113,7 @@ class StageRun:
             [message.peer for message in coming],
             [message.peer for message in going],
             purpose=(spec.plan.number, stage.rule),
-            ordered=spec.predicted and self.nbytes > SMALL_ROUND,
+            order_timeout=ctx.asking.order_timeout(self.nbytes // 2) if spec.predicted else 0.0,
             fusible=(coming, going) if stage.sparse else ((), ()),  # Its chunks come all at once.
             # Backward finishes the shards one after the other, so the ranks take turns.
             sharers=1 if spec.rules.starts_in_backward else ctx.uplink_ranks,
@@ -147,7 +146,9 @@ class StageRun:
 
     @property
     def done(self) -> bool:
-        """Whether all chunks are sent and mixed."""
+        """Whether all chunks are mixed, and sent or left to another thread."""
+        if self.detached:
+            return True
         return self._outbox.applying and self.exchange.done and not (self.open or self.fetching)
 
     def request(self, indices: Iterable[int]) -> None:
@@ -210,6 +211,29 @@ class StageRun:
         if self._device:
             yield from self._applied_by_device()
 
+    def detach_from_late_peers(self) -> Final:
+        """Copy the messages of chunks that wait for late receivers only, and mix these chunks.
+
+        Once that has freed all chunks, the stage is ``detached``, and needs ``poll_sends``.
+        """
+        if (held_up := self.exchange.held_up_by_late_peers()) is None:
+            return
+        by_chunk: dict[ChunkState, list[tuple[str, Message]]] = {}
+        for what, message in held_up:
+            if isinstance(message, ChunkMessage) and not message.state.detached:
+                by_chunk.setdefault(message.state, []).append((what, message))
+        for state, transfers in by_chunk.items():
+            yield from self._detach_chunk(state, transfers)
+        needs_peers = self.open or self.fetching or self._missing_notes
+        if not needs_peers and all(state.detached or not state.pending for state in self.states):
+            self.detached = True
+            self.exchange.detach()
+
+    def poll_sends(self) -> None:
+        """Move the messages of a detached stage; this touches neither model nor shared buffers."""
+        for what, message in self.exchange.poll():
+            self._count_completed(what, message)
+
     def stop_waiting(self) -> None:
         """Give up all transfers, since the memory of every message has been filled otherwise."""
         self.exchange = Exchange(self._spec.ctx.wire, self._spec.sequence, self.index)
@@ -222,7 +246,11 @@ class StageRun:
         grids = {one._spec.plan.stages[one.index].grid for one in (self, previous)}
         if len(grids) > 1 or self._sizes != previous._sizes:
             return []
-        free = [i for i in self.waiting if not any(s.pending for s in previous.chunks[i])]
+        free = [
+            index
+            for index in self.waiting
+            if not any(state.pending and not state.detached for state in previous.chunks[index])
+        ]
         if self._device and free:
             free = self._device.in_whole_batches(free)
         copied = {state.key for i in free for state in previous.chunks[i] if state.renewed}
@@ -357,6 +385,19 @@ class StageRun:
             return []
         state.pending -= what == "send"
         return [state] if what != "send" or state.in_place else []
+
+    def _detach_chunk(self, state: ChunkState, transfers: Sequence[tuple[str, Message]]) -> Final:
+        """Free a chunk from these transfers, unless it waits for anything else."""
+        is_open = state.key in self.open
+        if state.pending != len(transfers) + is_open:
+            return
+        if is_open and not (state.in_place and state.missing == len(transfers)):
+            return
+        sends = [message for what, message in transfers if what == "send"]
+        self._coders[state.format.kind].detach(state, sends)
+        state.detached, state.in_place, state.missing = True, False, 0
+        if is_open:
+            yield from self._apply_chunk(state)
 
     def _apply_chunk(self, state: ChunkState) -> Final:
         """Apply a chunk whose messages are complete; a GPU does so once its batch is."""

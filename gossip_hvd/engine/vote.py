@@ -99,6 +99,7 @@ def largest_everywhere(
     ctx: RankContext, sequence: int, mine: Sequence[float], purpose: str
 ) -> Generator[Subject, None, list[float]]:
     """The largest of each number over all ranks: the lowest collects them, and answers."""
+    yield from ctx.late_sends.finish()  # It is a barrier, after which callers use old tags again.
     root, *others = sorted(rank for node in ctx.nodes for rank in node)
     children, parent = (others, []) if ctx.rank == root else ([], [root])
     numbers, tag = np.array(mine, np.float64), tag_of("vote", sequence, 1)

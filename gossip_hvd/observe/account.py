@@ -17,7 +17,7 @@ from operator import itemgetter
 
 from gossip_hvd.failures.events import Event
 from gossip_hvd.methods.plan import Round
-from gossip_hvd.transport.recorder import Mark, Recorder
+from gossip_hvd.transport.recorder import DELIVERED, DETACHED, Mark, Recorder
 
 MESSAGES = frozenset({"request", "sent", "received"})
 """Events by which a message of a peer, or to it, is complete."""
@@ -136,6 +136,8 @@ class Account:
         steps: list[StepTaken] = []
         rounds: list[RoundTaken] = []
         for item in self._new():
+            if isinstance(item, Event) and self._note_late_send(item):
+                continue
             if not self._at:
                 self._at = self._part = self._moved = item.time
             gap, self._at = max(0.0, item.time - self._at), max(item.time, self._at)
@@ -171,6 +173,20 @@ class Account:
         items = heard[: len(heard)]
         del heard[: len(items)]
         return sorted(items, key=itemgetter(0))
+
+    def _note_late_send(self, event: Event) -> bool:
+        """Add an event to its round if it belongs to sends that no step waits for any more."""
+        flight = self._under_way.get(event.flight)
+        if flight is None:
+            return False
+        if event.what in (DETACHED, DELIVERED):
+            flight.sending = event.what == DETACHED
+        elif flight.sending and flight.applied:
+            self._step.fallbacks += event.what == FALLBACK
+            flight.note(event)
+        else:
+            return False
+        return True
 
     def _book(self, seconds: float, end: Event | Mark) -> None:
         """Count the time within rounds before an event or a mark as a wait, or as work."""
@@ -212,11 +228,12 @@ class Account:
 
     def _ended(self, posted: int) -> list[RoundTaken]:
         """The rounds that ended since the program's thread began to run rounds."""
-        ended = [self._under_way.pop(n).taken for n in self._over if n in self._under_way]
-        self._over = []
-        for taken in ended:
-            taken.late = max(0, posted - 1 - taken.number)
-        return ended
+        over = {n: self._under_way[n] for n in self._over if n in self._under_way}
+        for flight in over.values():
+            if not flight.applied:
+                flight.applied, flight.taken.late = True, max(0, posted - 1 - flight.taken.number)
+        self._over = [n for n, flight in over.items() if flight.sending]
+        return [self._under_way.pop(n).taken for n, flight in over.items() if not flight.sending]
 
 
 class _Flight:
@@ -224,6 +241,7 @@ class _Flight:
 
     def __init__(self, taken: RoundTaken, *, early: bool) -> None:
         self.taken, self.early = taken, early
+        self.applied = self.sending = False  # It may go on sending to a late receiver.
         self._passages: dict[tuple[bool, int, int], Passage] = {}
         self._ready: dict[tuple[int, int], float] = {}
         # By peer, for all stages: messages to it that are on their way, and the last change.

@@ -13,13 +13,7 @@ from pathlib import Path
 
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.estimator import MAX_POLL_INTERVAL, QUEUE_TIME
-from gossip_hvd.transport.traffic import (
-    MIN_PIECE_BYTES,
-    MIN_PIECES,
-    ORDER_TIMEOUT,
-    SHALLOW_QUEUE,
-    Traffic,
-)
+from gossip_hvd.transport.traffic import MIN_PIECE_BYTES, MIN_PIECES, SHALLOW_QUEUE, Traffic
 
 SIOCOUTQNSD = 0x894B
 """The request for a socket's unsent bytes; see ``linux/sockios.h``."""
@@ -33,12 +27,13 @@ class Backlog:
 
     With latency a window is many segments long, and sends complete at once. The sockets of all
     peers would then share the link, and the slowest connection would leave it idle at the end.
+    Sockets that do not move for ``timeout`` seconds belong to a straggler.
     """
 
-    def __init__(self, wire: Wire, traffic: Traffic) -> None:
+    def __init__(self, wire: Wire, traffic: Traffic, timeout: float) -> None:
         self._wire, self._link, self._clock = wire, traffic.link, traffic.clock
         self._unsent, self._changed_at, self._full_until = 0, 0.0, -math.inf
-        self._stalled = False
+        self._timeout, self._stalled = timeout, False
 
     def is_full(self) -> bool:
         """Whether sends must wait; never again once a straggler has stalled the sockets."""
@@ -51,7 +46,7 @@ class Backlog:
                 MIN_PIECES * MIN_PIECE_BYTES, self._link.rate * SHALLOW_QUEUE * QUEUE_TIME
             ):
                 self._full_until = now + MAX_POLL_INTERVAL
-                self._stalled = now > self._changed_at + ORDER_TIMEOUT
+                self._stalled = now > self._changed_at + self._timeout
         return now < self._full_until and not self._stalled
 
 

@@ -12,6 +12,9 @@ On a link with latency every request and every handshake of MPI would cost a tri
 cut all data into the wire's *fragments*, which need no handshake, and a sender has a *credit* of
 one bandwidth-delay product, which it sends unrequested. So a stage takes one one-way trip beside
 the time of its bytes, and the wire stores at most that credit for a receiver that is late.
+
+A sender need not wait for a late receiver: ``held_up_by_late_peers`` names the messages whose data
+it may replace by copies, and after ``detach`` another thread may complete the exchange.
 """
 
 from __future__ import annotations
@@ -49,6 +52,10 @@ REQUEST, UNUSED = 4 + MAX_FUSED_PARTS, -1
 """A request has so many numbers: the round, its kind, ``LinkEstimator.congested``, the end of the
 piece, and tags or ``UNUSED``."""
 
+LATE = 2e-3
+"""Seconds of a wait without a request from a peer, after which that peer counts as late. Ranks that
+keep in step come sooner, and their messages are not worth copying."""
+
 OUTGOING, INCOMING = ("send", "direct send", "reported send"), ("receive", "direct receive")
 """The kinds of transfers that carry data; direct ones need no request. The two other kinds are
 "request", which comes from a peer, and "own request"."""
@@ -81,7 +88,7 @@ class Exchange:
         purpose: number and kind of the round, which requests carry: if one rank averages and the
             other trains, both find out at once.
         gated: whether messages must be requested; not within a node.
-        ordered: whether all ranks add their messages in about the same order; see ``Flows``.
+        order_timeout: 0, unless all ranks add their messages in about one order; see ``Flows``.
         fusible: the messages, to receive and to send, that may wait for each other. They are fused
             where the wire has fragments; elsewhere the receiver fuses what it has at hand.
         sharers: how many ranks transfer over this rank's uplink at the same time.
@@ -100,7 +107,7 @@ class Exchange:
         *,
         purpose: tuple[int, str] = (0, ""),
         gated: bool = True,
-        ordered: bool = False,
+        order_timeout: float = 0.0,
         fusible: tuple[Iterable[Expected], Iterable[Expected]] = ((), ()),
         sharers: int = 1,
         asking: Traffic | None = None,
@@ -122,10 +129,10 @@ class Exchange:
         if gated:  # That of sockets changes when connections are made and nodes are lost.
             asking.link.round_trip, asking.link.sharers = wire.round_trip, sharers
         self._fragment = wire.fragment if gated else 0
-        backlog = Backlog(wire, asking) if ordered and self._fragment else None
-        self._incoming = Flows(turn, coming, asking, self._fragment, ordered=ordered)
+        backlog = Backlog(wire, asking, order_timeout) if order_timeout and self._fragment else None
+        self._incoming = Flows(turn, coming, asking, self._fragment, order_timeout=order_timeout)
         self._outgoing = Flows(
-            turn, going, sending, self._fragment, ordered=ordered, backlog=backlog
+            turn, going, sending, self._fragment, order_timeout=order_timeout, backlog=backlog
         )
         self._requests_expected = Counter(going)
         # A sender that uses its credit cannot know which messages its receiver would fuse.
@@ -137,6 +144,9 @@ class Exchange:
         self._on_credit: list[Message] = []
         self._early_requests: list[tuple[list[tuple[int, int]], int]] = []
         self._awaiting_request: dict[tuple[int, int], Message] = {}
+        self._has_requested: dict[int, bool] = {}  # by peer, since the last look for late ones
+        self._next_look: float | None = None
+        self._detached = False
         for peer in list(self._requests_expected):
             self._post_request_receive(peer)
         self._record("post", flight, stage)
@@ -241,6 +251,30 @@ class Exchange:
             found |= {message: what for message in messages if message not in found}
         return [(what, part) for message, what in found.items() for part in message.parts]
 
+    def held_up_by_late_peers(self) -> list[tuple[str, Message]] | None:
+        """Return the unrequested sends to late peers, and the direct receives from them.
+
+        No piece of these sends is in flight, so their ``data`` may be replaced. Call it again and
+        again during a wait: it looks once in ``LATE`` seconds, and returns None in between.
+        """
+        now, due = self._clock(), self._next_look
+        if due is not None and now < due:
+            return None
+        active, self._has_requested, self._next_look = set(self._has_requested), {}, now + LATE
+        if due is None:
+            return None
+        active.update(piece.message.peer for what, piece in self._pending if what == "send")
+        sends = [m for m in self._awaiting_request.values() if m.completed < m.data.nbytes]
+        found = [("send", message) for message in sends]
+        found += [(what, p.message) for what, p in self._pending if what == "direct receive"]
+        return [(what, message) for what, message in found if message.peer not in active]
+
+    def detach(self) -> None:
+        """Count the remaining messages as sent, and let them no longer hold up newer rounds."""
+        self._detached = True
+        self._record.bytes_sent += self._outgoing.unfinished_bytes
+        self._outgoing.give_up_priority()
+
     def _take_complete(self) -> list[tuple[str, Piece]]:
         complete = []
         for i in sorted(self._wire.test(self._handles), reverse=True):
@@ -292,6 +326,7 @@ class Exchange:
             )
         self._link.note_request(self._clock(), congested=bool(congested))
         peer = request.peer
+        self._has_requested[peer] = True
         named = [(peer, tag) for tag in tags[: len(tags) - tags.count(UNUSED)]]
         self._record("request", self.flight, self.stage, chunk_index_of(tags[0]), peer)
         if stop == REST:
@@ -325,7 +360,7 @@ class Exchange:
             return what == "direct receive" or self._incoming.complete_piece(piece)
         self._record_piece("sent", piece)
         if self._gated:
-            record.bytes_sent += nbytes
+            record.bytes_sent += 0 if self._detached and what == "send" else nbytes
         else:  # Messages that need no request stay inside the node.
             record.bytes_shared += nbytes
         return what == "reported send" or (what == "send" and self._outgoing.complete_piece(piece))

@@ -8,6 +8,7 @@ If the wire has a fragment size, pieces are whole fragments, and both ends may c
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -21,7 +22,7 @@ from gossip_hvd.transport.messages import Message
 from gossip_hvd.transport.traffic import QueueKey, Sharing, Traffic
 
 REQUEST_TIMEOUT = 4 * QUEUE_TIME
-"""Seconds for which a message that is partly sent keeps the link for its next piece."""
+"""The most seconds for which a message that is partly sent keeps the link for its next piece."""
 
 REST = 0
 """As the size of a piece: all that is left of its message."""
@@ -56,13 +57,15 @@ class Flows:
         peers: of all messages that will come.
         traffic: of their direction.
         fragment: see ``Wire.fragment``.
-        ordered: whether peers have the link one after the other, in the order of their messages.
-            In each segment a node has one sender and one receiver. So if all nodes keep one order,
-            as during backward, every link carries one transfer at a time, at its full rate.
+        order_timeout: unless it is 0, peers have the link one after the other, in the order of
+            their messages, and one that is silent for so many seconds is passed over. In each
+            segment a node has one sender and one receiver. So if all nodes keep one order, as
+            during backward, every link carries one transfer at a time, at its full rate.
         backlog: holds back sends that would only wait in the sockets.
 
     Attributes:
         unfinished: how many messages are not complete.
+        unfinished_bytes: of the registered messages, those that are not complete.
     """
 
     def __init__(
@@ -72,18 +75,20 @@ class Flows:
         traffic: Traffic,
         fragment: int = 0,
         *,
-        ordered: bool = False,
+        order_timeout: float = 0.0,
         backlog: Backlog | None = None,
     ) -> None:
         self._turn, self._traffic, self._fragment = turn, traffic, max(1, fragment)
         self.unfinished = self._unstarted = self._unregistered = len(peers)
+        self.unfinished_bytes, self._has_priority = 0, bool(peers)
         self._backlog = backlog
         self._partly_sent: dict[QueueKey, float] = {}
         self._counts = Counter(peers)
         self._bytes: Counter[int] = Counter()
         self._unfinished_by_peer = Counter(peers)
         self._credit_spent: Counter[int] = Counter()
-        self._ordered, self._position, self._last_peer = ordered, 0, -1
+        self._order_timeout, self._ordered = order_timeout, order_timeout > 0
+        self._position, self._last_peer = 0, -1
         self._queues: dict[QueueKey, deque[tuple[Message, int | None]]] = {}
         if peers:
             traffic.add_waiting_stage(turn[0])
@@ -91,6 +96,7 @@ class Flows:
     def register(self, message: Message) -> None:
         """Give a message its position, and count its bytes for its peer's share of the link."""
         self._bytes[message.peer] += max(1, message.data.nbytes)
+        self.unfinished_bytes += message.data.nbytes
         self._unregistered -= message.count
         if self._ordered and message.peer != self._last_peer:
             self._position, self._last_peer = self._position + 1, message.peer
@@ -120,6 +126,12 @@ class Flows:
             self._credit_spent[peer] += stop
             self.grant(message, stop)
 
+    def give_up_priority(self) -> None:
+        """Let newer rounds no longer leave room for this stage's messages."""
+        if self._has_priority:
+            self._has_priority = False
+            self._traffic.remove_waiting_stage(self._turn[0])
+
     @property
     def _loads(self) -> Counter[int]:
         """The weights by which peers share the link; a peer that has finished has none."""
@@ -143,13 +155,16 @@ class Flows:
             return
         # An ordered stage counts all its unfinished peers, so that the order holds to the end.
         loads = self._unfinished_by_peer if self._ordered else self._loads
-        sharing = Sharing.of(loads.values(), ordered=self._ordered)
-        blocked: dict[int, int] = {}  # by peer, the position that has to wait; lowest first
+        sharing = Sharing.of(loads.values(), self._order_timeout)
+        blocked: set[int] = set()
+        waiting = math.inf  # the lowest position that waits for the window, not for a late peer
         for queue in sorted(self._queues, key=attrgetter("position")):
-            if queue.peer not in blocked:
-                first = queue.position <= next(iter(blocked.values()), queue.position)
-                if not self._start_from_queue(queue, sharing, first, start):
-                    blocked[queue.peer] = queue.position
+            first = queue.position <= waiting
+            if queue.peer in blocked or self._start_from_queue(queue, sharing, first, start):
+                continue
+            blocked.add(queue.peer)
+            if first and not (self._ordered and self._traffic.is_silent(queue, sharing.timeout)):
+                waiting = queue.position
 
     def _start_from_queue(
         self, queue: QueueKey, sharing: Sharing, first: bool, start: Callable[[Piece], None]
@@ -179,10 +194,11 @@ class Flows:
         """Whether earlier sends still use the link; they are complete once a socket has them."""
         if self._backlog and self._backlog.is_full():
             return True
+        timeout = min(REQUEST_TIMEOUT, self._order_timeout)
         return any(
             other < queue and other.peer != queue.peer
             for other, sent_at in self._partly_sent.items()
-            if self._traffic.clock() < sent_at + REQUEST_TIMEOUT
+            if self._traffic.clock() < sent_at + timeout
         )
 
     def complete_piece(self, piece: Piece) -> bool:
@@ -192,6 +208,7 @@ class Flows:
         assert piece.queue is not None
         self._traffic.end_reservation(piece.queue, nbytes, piece.since, piece.queued)
         message.completed += nbytes
+        self.unfinished_bytes -= nbytes
         if message.completed < message.data.nbytes:
             return False
         self.unfinished -= message.count
@@ -209,6 +226,6 @@ class Flows:
         if message.started == message.data.nbytes:
             self._unstarted -= message.count
             if not self._unstarted:
-                self._traffic.remove_waiting_stage(self._turn[0])
+                self.give_up_priority()
         traffic, data = self._traffic, message.data[offset : message.started]
         return Piece(message, data, traffic.clock(), traffic.in_flight, queue)

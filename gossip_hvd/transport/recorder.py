@@ -13,6 +13,10 @@ from typing import Any, NamedTuple
 
 from gossip_hvd.failures.events import Event
 
+DETACHED, DELIVERED = "detached", "delivered"
+"""Events of a round that is applied before a late receiver has its messages: the sends go on in the
+background from the first event until the second."""
+
 
 class Mark(NamedTuple):
     """Something beside the transfers that only an observer needs to know.

@@ -20,6 +20,7 @@ bound.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections import Counter
@@ -33,8 +34,11 @@ ROUND_TIMEOUT = QUEUE_TIME
 """Seconds after which a silent peer no longer holds up newer rounds."""
 
 ORDER_TIMEOUT = 2.0
-"""The same for later positions of its own round. On slow links nodes drift apart by half a second
-without being late, and rounds out of order would keep them apart."""
+"""The longest such time for later positions of its own round; see ``Traffic.order_timeout``."""
+
+ORDER_PATIENCE = 0.25
+"""That time, as a part of the time which the round's bytes take on the link. With no patience at
+all, four hosts on slow links take 2 to 4 % longer in virtual time."""
 
 PIECES_PER_WINDOW = 8
 """Messages that fill a link's window: while some travel, the next ones are requested."""
@@ -82,20 +86,22 @@ class Sharing(NamedTuple):
         smallest: the smallest share that a peer has.
         uneven: whether shares are uneven; then pieces are small, so that each share has one.
         depth: how long bytes may wait in the network, as a fraction of ``QUEUE_TIME``.
+        timeout: seconds after which a silent peer no longer holds up later positions.
     """
 
     smallest: float = 1.0
     uneven: bool = False
     depth: float = 1.0
+    timeout: float = ORDER_TIMEOUT
 
     @classmethod
-    def of(cls, loads: Collection[int], *, ordered: bool) -> Sharing:
-        """Choose the sharing for peers with so many bytes to move.
+    def of(cls, loads: Collection[int], order_timeout: float) -> Sharing:
+        """Choose the sharing for peers with so many bytes to move; in order, given a timeout.
 
         TCP shares what is in flight equally, so an order or uneven shares need a shallow queue.
         """
-        if ordered:
-            return cls(depth=SHALLOW_QUEUE if len(loads) > 1 else 1.0)
+        if order_timeout:
+            return cls(depth=SHALLOW_QUEUE if len(loads) > 1 else 1.0, timeout=order_timeout)
         uneven = max(loads) > UNEVEN_RATIO * min(loads)
         return cls(min(loads) / sum(loads), uneven, SHALLOW_QUEUE if uneven else 1.0)
 
@@ -174,6 +180,26 @@ class Traffic:
         count = -(-nbytes // largest)
         return -(-nbytes // max(1, count))
 
+    def order_timeout(self, nbytes: int) -> float:
+        """Return for how long a silent peer may hold up the others, in a round of so many bytes.
+
+        On a slow link, nodes drift apart by a part of a round without being late, and rounds out
+        of order would keep them apart. But the order saves only a part of the time for which bytes
+        wait for the window, so a peer is waited for only that long. The result is 0 if all
+        bytes fit into the smallest window: then no peer waits for another.
+        """
+        excess = nbytes - (self._limit or 0) * self._size_factor
+        if excess <= 0:
+            return 0.0
+        if not self.link.rate:
+            return ORDER_TIMEOUT
+        return min(ORDER_TIMEOUT, self.link.latency + ORDER_PATIENCE * excess / self.link.rate)
+
+    def is_silent(self, queue: QueueKey, timeout: float) -> bool:
+        """Return whether the bytes in flight of a queue's peer have not moved for so long."""
+        moved_at = self._moved_at.get((queue.flight, queue.stage, queue.peer), math.inf)
+        return self.clock() > moved_at + timeout
+
     def add_waiting_stage(self, flight: int) -> None:
         """Record that a stage of ``flight`` has messages to start; newer flights yield to it."""
         with self._lock:
@@ -212,7 +238,7 @@ class Traffic:
                     self.link.begin_sample(now)
             self._in_flight[flow] += nbytes
             self.in_flight += nbytes
-            if now <= self._moved_at.get(flow, now) + ORDER_TIMEOUT:  # A straggler delays once.
+            if now <= self._moved_at.get(flow, now) + sharing.timeout:  # A straggler delays once.
                 self._moved_at[flow] = now
             return True
 
@@ -237,24 +263,24 @@ class Traffic:
         if (window := self._limit) is None:
             return True
         mine = self._in_flight.get((queue.flight, queue.stage, queue.peer), 0)
-        ahead = self._bytes_ahead(queue, now) if self.in_flight > mine else 0
+        ahead = self._bytes_ahead(queue, now, sharing.timeout) if self.in_flight > mine else 0
         if not (mine or ahead):
             return True
         if self._adapts:
             factor = self._size_factor
             piece = round((self._piece or 0) * factor) or nbytes
             window = self._adaptive_window(round(window * factor), piece, sharing)
-        first = first and queue.flight == min(self._waiting_flights)
+        first = first and queue.flight <= min(self._waiting_flights, default=queue.flight)
         return first and mine + nbytes <= round((window - ahead) * share)
 
-    def _bytes_ahead(self, queue: QueueKey, now: float) -> int:
+    def _bytes_ahead(self, queue: QueueKey, now: float, timeout: float) -> int:
         """Return the bytes in flight of older rounds and other positions, without silent peers."""
         ahead = 0
         for flow, nbytes in self._in_flight.items():
             flight, _, peer = flow
             older = flight < queue.flight
             if older or (queue.position and flight == queue.flight and peer != queue.peer):
-                silent = now > self._moved_at[flow] + (ROUND_TIMEOUT if older else ORDER_TIMEOUT)
+                silent = now > self._moved_at[flow] + (ROUND_TIMEOUT if older else timeout)
                 ahead += 0 if silent else nbytes
         return ahead
 

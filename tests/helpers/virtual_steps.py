@@ -57,6 +57,7 @@ class TimedJob:
         options: of ``Simulation``.
         poll_interval: seconds.
         traffic: makes each ``Traffic`` of a rank.
+        polling_thread: whether a step may leave its sends to late receivers to the background.
     """
 
     nodes: int = 2
@@ -76,6 +77,7 @@ class TimedJob:
     options: dict[str, Any] = field(default_factory=dict)
     poll_interval: float = POLL_INTERVAL
     traffic: Any = field(default_factory=lambda: EngineOptions().traffic)
+    polling_thread: bool = False
 
     @property
     def bound(self) -> float:
@@ -127,6 +129,7 @@ class TimedJob:
         ctx.asking, ctx.sending = self.traffic(), self.traffic()
         ctx.asking.clock = ctx.sending.clock = network.clock
         ctx.sending.use_estimator_of(ctx.asking)
+        engine.rounds.progress.continuous = self.polling_thread
 
         def compute_until(time):
             while network.now < time:

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from benchmarks.late_simulated import LateJob, VirtualRun
 from gossip_hvd.analysis.report.pairs import messages, pairs
 from gossip_hvd.analysis.report.report import Report
 from gossip_hvd.analysis.report.run import Run, read_run
@@ -97,6 +98,28 @@ def test_messages_behind_the_computation_are_hidden(monkeypatch: pytest.MonkeyPa
     assert step.hidden == pytest.approx(0.8)
     assert step.seconds("compute") == pytest.approx(2.0)
     assert taken.late == 1
+
+
+def test_sends_to_a_late_receiver_belong_to_their_round() -> None:
+    job = LateJob(nodes=5, segments=1, steps=6)
+    run = VirtualRun(job)
+    records = [engine.record for engine in run.simulation.engines]
+    accounts, numbers = [Account(record) for record in records], [0] * job.nodes
+
+    def mark_steps(run: VirtualRun) -> None:
+        for rank, ends in enumerate(run.step_ends):
+            if len(ends) > numbers[rank]:
+                numbers[rank] = len(ends)
+                records[rank].mark("leave", number=len(ends))
+
+    run.run(mark_steps)
+    assert any(event.what == "detached" for record in records for event in record.events)
+    for record, account in zip(records, accounts, strict=True):
+        record.mark("leave", number=job.steps)
+        _, rounds = account.read()
+        assert sorted(one.number for one in rounds) == list(range(job.steps))
+        assert {one.late for one in rounds} == {0}
+        assert {sum(passage.nbytes for passage in one.sent) for one in rounds} == {64}
 
 
 def test_a_link_is_busy_while_a_message_is_on_its_way(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -859,5 +859,5 @@ def test_only_an_order_among_several_peers_gets_a_shallow_queue(peers, ordered, 
     traffic.link.rate = 5.5 * (1 << 18) / QUEUE_TIME
     messages = [Message(1 + tag % peers, tag, data(1 << 18)) for tag in range(40)]
     wire, sources = Switchboard(3).wire(0), [message.peer for message in messages]
-    Exchange(wire, 0, 0, sources, ordered=ordered, asking=traffic).receive(messages)
+    Exchange(wire, 0, 0, sources, order_timeout=float(ordered), asking=traffic).receive(messages)
     assert traffic.in_flight >> 18 == requests

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.transport.backlog import Backlog, tcp_sockets, unsent_bytes
 from gossip_hvd.transport.estimator import ASSUMED_RATE
 from gossip_hvd.transport.exchange import Exchange
@@ -36,7 +37,7 @@ def released(flows):
 
 def requests(peers):
     traffic = Traffic(20, 10, clock=(clock := Clock()))
-    flows = Flows((0, 0), peers, traffic, ordered=True)
+    flows = Flows((0, 0), peers, traffic, order_timeout=ORDER_TIMEOUT)
     for message in messages_of(flows, peers):
         flows.enqueue(message)
     return flows, traffic, clock
@@ -70,9 +71,33 @@ def test_a_straggler_does_not_keep_a_receiver_from_its_other_peers():
     assert (flows.unfinished, traffic.in_flight) == (0, 0)
 
 
+def test_behind_a_straggler_the_next_peer_has_the_whole_window():
+    flows, _, clock = requests([1, 2, 3])
+    assert [piece.message.peer for piece in released(flows)] == [1, 1]
+    clock.now += 1.1 * ORDER_TIMEOUT
+    assert [piece.message.peer for piece in released(flows)] == [2, 2]
+
+
+@pytest.mark.parametrize(
+    ("rate", "nbytes", "seconds"),
+    [
+        (0.0, 1_000_000, 0.0),
+        (0.0, 2_000_000, ORDER_TIMEOUT),
+        (2.5e6, 300_000, 0.0),
+        (2.5e6, 1_000_000, 0.061),
+        (2.5e6, 100_000_000, ORDER_TIMEOUT),
+        (1.25e9, 100_000_000, 0.020),
+    ],
+)
+def test_a_silent_peer_is_waited_for_as_long_as_the_order_can_pay(rate, nbytes, seconds):
+    traffic = EngineOptions().traffic()
+    traffic.link.rate = rate
+    assert traffic.order_timeout(nbytes) == pytest.approx(seconds, rel=0.02)
+
+
 def test_a_straggler_with_many_small_segments_is_waited_for_once():
     peers, traffic = [1, 2] * 5, Traffic(30, 30, clock=(clock := Clock()))
-    flows = Flows((0, 0), peers, traffic, ordered=True)
+    flows = Flows((0, 0), peers, traffic, order_timeout=ORDER_TIMEOUT)
     for message in messages_of(flows, peers):
         flows.enqueue(message)
     assert len(released(flows)) == 1
@@ -104,7 +129,7 @@ def test_all_bytes_arrive_if_every_rank_has_another_order(seed, fragment):
         wire.fragment = fragment
         limits = {name: Traffic(32, 16, clock=clock) for name in ("asking", "sending")}
         peers = ([one.peer for one in messages] for messages in (comes, goes))
-        ends.append(end := Exchange(wire, 0, 0, *peers, ordered=True, **limits))
+        ends.append(end := Exchange(wire, 0, 0, *peers, order_timeout=ORDER_TIMEOUT, **limits))
         end.receive(comes)
         end.send(goes)
     while not all(end.done for end in ends):
@@ -118,7 +143,9 @@ def test_all_bytes_arrive_if_every_rank_has_another_order(seed, fragment):
 
 
 def test_a_sender_serves_the_receiver_first_that_is_behind():
-    flows = Flows((0, 0), [1, 2, 3, 3], Traffic(clock=(clock := Clock())), ordered=True)
+    flows = Flows(
+        (0, 0), [1, 2, 3, 3], Traffic(clock=(clock := Clock())), order_timeout=ORDER_TIMEOUT
+    )
     older, newer, *small = messages_of(flows, [1, 2, 3, 3])
     flows.grant(newer, 10)
     assert [piece.message for piece in released(flows)] == [newer]
@@ -141,7 +168,14 @@ def far_sends(peers, credit=0, rate=0.0):
     traffic.link.rate = rate
     if credit:
         traffic.link.round_trip, traffic.link.sharers = 1.0, ASSUMED_RATE / credit
-    sends = Flows((0, 0), peers, traffic, 10, ordered=True, backlog=Backlog(wire, traffic))
+    sends = Flows(
+        (0, 0),
+        peers,
+        traffic,
+        10,
+        order_timeout=ORDER_TIMEOUT,
+        backlog=Backlog(wire, traffic, ORDER_TIMEOUT),
+    )
     return sends, messages_of(sends, peers), wire, traffic.clock
 
 

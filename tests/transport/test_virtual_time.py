@@ -14,7 +14,7 @@ from virtual_steps import TimedJob
 from gossip_hvd.transport import EAGER, FAR, estimator, flows, traffic
 from gossip_hvd.transport.virtual_network import VirtualNetwork
 
-TWO = TimedJob(jitter=0.05, warm_up=2, steps=3)
+TWO = TimedJob(jitter=0.05, warm_up=2, steps=3, polling_thread=True)
 FOUR = replace(TWO, nodes=4)
 LONG = replace(TWO, round_trip=0.04, bandwidth=100e6, nbytes=32_000_000)
 
@@ -69,8 +69,10 @@ def test_broken_flow_control_exceeds_the_factor(name, where, what, broken, monke
     assert job.step_seconds() / job.bound > factor
 
 
-@pytest.mark.parametrize(("nbytes", "in_turn"), [(320_000, False), (640_000, True)])
-def test_only_the_peers_of_a_large_round_take_the_link_in_turn(nbytes, in_turn, monkeypatch):
+@pytest.mark.parametrize(("nbytes", "in_turn"), [(320_000, False), (1_280_000, True)])
+def test_peers_take_the_link_in_turn_only_if_a_round_exceeds_the_window(
+    nbytes, in_turn, monkeypatch
+):
     def note_position(self, queue, *arguments, **options):
         positions.add(queue.position)
         return try_reserve(self, queue, *arguments, **options)

@@ -134,8 +134,7 @@ def test_with_latency_the_order_keeps_the_bits_and_needs_no_timeout(rank: Rank) 
 
     with (
         mock.patch("gossip_hvd.transport.world.MpiWire", far),
-        mock.patch("gossip_hvd.transport.traffic.ORDER_TIMEOUT", math.inf),
-        mock.patch("gossip_hvd.transport.backlog.ORDER_TIMEOUT", math.inf),
+        mock.patch("gossip_hvd.transport.traffic.Traffic.order_timeout", return_value=math.inf),
         mock.patch("gossip_hvd.transport.estimator.ASSUMED_RATE", 3e6),
         mock.patch("gossip_hvd.transport.traffic.Traffic._adaptive_window", small_window),
     ):
@@ -149,6 +148,26 @@ def test_with_latency_the_order_keeps_the_bits_and_needs_no_timeout(rank: Rank) 
             run = both(rank, **options)
             assert any(run.early), options
             assert run.optimizer.gossip.engine.ctx.wire.fragment == 4000
+
+
+@on_ranks([Job(3)])
+def test_a_step_ends_before_its_receiver_has_begun_the_round(rank: Rank) -> None:
+    from mpi4py import MPI
+
+    for options in ({}, {"timing": "blocking"}, {"timing": "delayed"}, {"wire_dtype": "int8"}):
+        punctual = Run(rank, segments="one", **options).train(4).weights()
+        run = Run(rank, segments="one", **options).train(2)
+        engine, lag = run.optimizer.gossip.engine, int(options.get("timing") == "delayed")
+        sender = engine.method.plan(engine.state, 2, 0).stages[0].receives[0].peer
+        if rank.rank == sender:
+            run.train(1 + lag)
+            assert not engine.ctx.late_sends.poll()
+            MPI.COMM_WORLD.send(None, 0)
+        elif rank.rank == 0:  # It begins round 2 only once its sender has applied that round.
+            MPI.COMM_WORLD.recv(source=sender)
+        run.train(3 + lag - run.step)
+        hvd.allreduce(torch.zeros(1))  # The sender's thread has to send meanwhile.
+        assert torch.equal(run.train(4 - run.step).weights(), punctual), options
 
 
 @pytest.mark.release
