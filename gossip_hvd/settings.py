@@ -125,6 +125,7 @@ LOSSES = ("abort", "continue")
 SWITCH = ("on", "off")
 OFFLOADS = ("auto", "always")
 WHOLE_BATCHES = ("auto", "always", "never")
+SHARES = ("balanced", "aligned")
 LEVELS = ("debug", "info", "warning", "error")
 
 VARIABLES: dict[str, Variable] = {
@@ -207,6 +208,13 @@ VARIABLES: dict[str, Variable] = {
         "whether same_batch may time a whole batch on this machine, where it divides the rows",
         WHOLE_BATCHES,
         is_shared=False,
+    ),
+    "SHARES": Variable(
+        _name_of(SHARES),
+        "balanced",
+        " or ".join(SHARES),
+        "whether same_batch balances the rows of a batch, or keeps shares even at any cost",
+        SHARES,
     ),
     "OBSERVE": Variable(
         _folder, None, "a directory", "where ranks write what they spend their time on"

@@ -10,7 +10,7 @@ from __future__ import annotations
 import weakref
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.reports import Reports
@@ -153,7 +153,7 @@ class SampleWeight:
         step: how they divide the present one; None before the first.
         has_computed_whole: whether this machine has computed a whole step after its first one.
         has_batch_norm: whether the model that was attached last trains such a layer.
-        needs_two_rows: whether one of them is a ``BatchNorm1d``, which usually fails on one row.
+        batch_norms: PyTorch's ``BatchNorms`` of that model; None before one is attached.
         before_step: what ``gossip.steps`` calls, once machines have joined.
         wants_same_batch: whether the user has asked for that.
         offers_same_batch: whether the program is a trainer, for which that needs only an option.
@@ -170,7 +170,7 @@ class SampleWeight:
         self.step: DividedStep | None = None
         self.has_computed_whole = False
         self.has_batch_norm = False
-        self.needs_two_rows = False
+        self.batch_norms: Any = None
         self.before_step: Sequence[Callable[[], object]] = ()
         self.same_batch = self.wants_same_batch = self.offers_same_batch = False
         self.is_uneven = self.accumulation_differs = self.in_graph = False

@@ -118,6 +118,10 @@ class StepDivision:
         is_whole: whether every machine computes the whole step, to time it or for want of rows.
         caps: the most rows of each, if single ranks divide a batch that no machine would compute
             alone. Their shares need not be even, and one that is lost keeps its share.
+        has_declared_speeds: whether the speeds are the user's, and so stay as they are.
+        is_aligned: whether shares are even also where that makes one of them larger.
+        by_ranks: whether unequal machines divide the rows among all their ranks, and not in units
+            that their batch sizes have in common. Only a sampler can; see ``batch_sizes``.
 
     Example:
         >>> from gossip_hvd.job.step_division import StepDivision, StepShape
@@ -132,6 +136,9 @@ class StepDivision:
     may_divide_passes: bool = True
     is_whole: bool = False
     caps: Sequence[int] = ()
+    has_declared_speeds: bool = False
+    is_aligned: bool = False
+    by_ranks: bool = False
 
     @property
     def rows(self) -> int:
@@ -148,15 +155,32 @@ class StepDivision:
         """Whether machines compute whole passes."""
         return self.may_divide_passes and self._units_of_passes >= len(self.shapes)
 
+    @property
+    def divides_by_ranks(self) -> bool:
+        """Whether ``batch_sizes`` says what a rank computes of a full step, and not ``pieces``."""
+        return self.by_ranks and not (self.has_equal_shapes or self.divides_passes)
+
     @cached_property
     def units(self) -> int:
         """The number of units in a full step."""
+        if self.divides_by_ranks:  # A unit gives a rank whole rows in each of its passes.
+            return self.rows // math.lcm(*(shape.passes for shape in self.shapes.values()))
         return self._units_of_passes if self.divides_passes else self._units_of(self._multiple)
 
     @cached_property
     def shares(self) -> dict[int, int]:
         """The units of each machine in a full step."""
+        if self.divides_by_ranks:
+            return {machine: sum(ranks) for machine, ranks in self._units_of_ranks.items()}
         return self._divided(self.units)
+
+    def batch_sizes(self, machine: int) -> list[int]:
+        """Return the rows of a pass on each of a machine's ranks, where rows are divided."""
+        shape = self.shapes[machine]
+        if self.divides_by_ranks:
+            rows_in_unit = self.rows // self.units // shape.passes
+            return [units * rows_in_unit for units in self._units_of_ranks[machine]]
+        return [round(self.parts[machine] * (shape.batch_size or 0))] * shape.ranks
 
     @cached_property
     def parts(self) -> dict[int, float]:
@@ -166,12 +190,16 @@ class StepDivision:
     @property
     def has_smallest_share(self) -> bool:
         """Whether some machine's share cannot become smaller."""
+        if self.divides_by_ranks:
+            return min(map(max, self._units_of_ranks.values())) <= LEAST
         return min(self.shares.values()) <= self._least
 
     @property
     def has_single_rows(self) -> bool:
         """Whether some GPU gets only one row of each batch."""
         is_divided = not (self.divides_passes or self.is_whole) and len(self.shapes) > 1
+        if is_divided and self.divides_by_ranks:
+            return any(1 in self.batch_sizes(machine) for machine in self.shapes)
         return is_divided and self._units_of(self._devices) < LEAST * len(self.shapes)
 
     def with_rows_for_all_gpus(self) -> StepDivision:
@@ -235,6 +263,13 @@ class StepDivision:
             f"machine. For these, {to_divide_passes.format(machines)}, so that machines take whole "
             f"batches{growth}. Or leave the option out."
         )
+        if not self.is_aligned:
+            text += (
+                " Set GOSSIP_HVD_SHARES=aligned on all machines if shares must be even, as for "
+                "mixup, or multiples of DataParallel's GPUs."
+            )
+        if self.divides_by_ranks and replace(self, by_ranks=False).units < machines:
+            text += " With these batch sizes, each machine then computes the whole batch."
         if has_batch_norm and self.has_single_rows:
             text += (
                 " Here a GPU gets a single row. A batch norm layer in training mode then fails "
@@ -280,9 +315,21 @@ class StepDivision:
         if units < self._least * len(self.shapes):
             return None
         own = self._own_units(machine, units)
-        of_rows = (min(self.unit_of(machine, number, row), units - 1) for row in range(size))
-        rows = tuple(row for row, unit in enumerate(of_rows) if unit in own)
+        if self.has_equal_shapes:
+            rest = size % self._multiple
+            taker = self._taker_of_rest(units) if rest else machine
+            start = own.start * self._multiple + rest * (machine > taker)
+            stop = own.stop * self._multiple + rest * (machine >= taker)
+            rows = tuple(range(start, stop))
+        else:
+            rows = tuple(row for row in range(size) if self.unit_of(machine, number, row) in own)
         return Piece(number, rows, len(rows) / size) if rows else None
+
+    def _taker_of_rest(self, units: int) -> int:
+        """Return the last machine that has room for the rows of a short batch that fill no unit."""
+        shares = self._divided(units)
+        have_room = (m for m in shares if self.is_aligned or shares[m] < self.shares[m])
+        return max(have_room, default=max(shares))
 
     def _own_units(self, machine: int, units: int) -> range:
         shares = self.shares if units == self.units else self._divided(units)
@@ -296,13 +343,31 @@ class StepDivision:
         return dict(zip(machines, shares, strict=True))
 
     @cached_property
+    def _units_of_ranks(self) -> dict[int, list[int]]:
+        shapes = dict(sorted(self.shapes.items()))
+        machines = [machine for machine, shape in shapes.items() for _ in range(shape.ranks)]
+        speeds = [self.speeds[machine] / shapes[machine].ranks for machine in machines]
+        caps = [self.units // shapes[machine].ranks for machine in machines]
+        units = iter(divide(self.units, speeds, caps, LEAST))
+        return {machine: [*itertools.islice(units, one.ranks)] for machine, one in shapes.items()}
+
+    @cached_property
     def _devices(self) -> int:
         return math.lcm(*(shape.devices for shape in self.shapes.values()))
 
     @cached_property
     def _multiple(self) -> int:
-        """Shares are multiples of the GPUs, and even if the batch is, since mixup pairs rows."""
+        """Shares are multiples of the GPUs. Those that begin even stay so, as mixup pairs rows.
+
+        Rounding to even shares from the start would make one larger, which may not fit into memory.
+        """
         has_pairs = self._units_of(2 * self._devices) >= len(self.shapes) > 1 and not self.caps
+        if has_pairs and not self.is_aligned:
+            speeds = (self if self.has_declared_speeds else self.with_equal_speeds()).speeds
+            units = self._units_of(self._devices)
+            machines = sorted(self.shapes)
+            first = divide(units, [speeds[m] for m in machines], [units] * len(machines), LEAST)
+            has_pairs = not any(share % 2 for share in first)
         return 2 * self._devices if has_pairs else self._devices
 
     @property

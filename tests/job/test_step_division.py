@@ -61,20 +61,26 @@ def test_unequal_steps_are_refused_with_the_setting_that_fits():
         require_same_step({"a": StepShape(4, 2, 1), "b": StepShape(3, 2, 1)}, "passes")
 
 
-def two_machines(shape, speeds=(1, 1)):
-    return StepDivision(dict.fromkeys((0, 1), shape), dict(enumerate(speeds)))
+def two_machines(shape, speeds=(1, 1), **options):
+    return StepDivision(dict.fromkeys((0, 1), shape), dict(enumerate(speeds)), **options)
 
 
 @pytest.mark.parametrize(("size", "devices", "multiple"), [(10, 1, 2), (15, 3, 3), (24, 4, 8)])
-def test_shares_are_even_and_multiples_of_the_gpus_if_the_batch_is(size, devices, multiple):
+def test_aligned_shares_are_even_and_multiples_of_the_gpus_if_the_batch_is(size, devices, multiple):
     for speed in (0.01, 0.4, 1, 1.7):
-        division = two_machines(StepShape(1, size, 1, devices), (1, speed))
+        division = two_machines(StepShape(1, size, 1, devices), (1, speed), is_aligned=True)
         shares = [len(division.pieces(machine, [size])[0].rows) for machine in (0, 1)]
         assert (sum(shares), shares[0] % multiple) == (size, 0)
         for short in range(2, size):
             pieces = [division.pieces(machine, [short])[0] for machine in (0, 1)]
             assert sum(one.part for one in pieces) == pytest.approx(1)
             assert all(one.is_repeated or len(one.rows) >= 2 * devices for one in pieces)
+
+
+def test_measured_shares_stay_even_if_equal_ones_are():
+    for speed in (0.01, 0.4, 0.7, 1.7):
+        division = two_machines(StepShape(1, 32, 1), (1, speed))
+        assert division.batch_sizes(0)[0] % 2 == 0
 
 
 def test_too_few_rows_for_batch_norm_or_for_the_gpus_are_named():

@@ -4,6 +4,8 @@ They use only public names, and each case passes with the release in its name.
 """
 
 import gc
+import os
+from copy import deepcopy
 from functools import partial
 from importlib.util import find_spec
 
@@ -41,9 +43,9 @@ def divided(data, size, passes=1):
     return DataLoader(data, batch_sampler=batches)
 
 
-def accelerated(together, data, model, size, passes, **options):
+def accelerated(together, data, model, size, passes, workers=0, **options):
     accelerator = Accelerator(cpu=True, gradient_accumulation_steps=passes)
-    loader = DataLoader(data, size)
+    loader = DataLoader(data, size, num_workers=workers * int(os.environ["GOSSIP_HVD_NODE"]))
     if together:
         loader = prepare_divided(accelerator, loader, same_batch=True, speed=1, **options)
     else:
@@ -53,7 +55,7 @@ def accelerated(together, data, model, size, passes, **options):
     return accelerator, loader, optimizer, gossip
 
 
-def compare(*programs):
+def compare(*programs, **settings):
     """Run each ``program(together)`` alone and then in one job; returns the job and the results."""
 
     def machine(_):
@@ -62,7 +64,7 @@ def compare(*programs):
                 gc.collect()
                 say(f"{together}", program(together))
 
-    job = run_job(machine, SPEED=1)
+    job = run_job(machine, SPEED=1, **settings)
     require(job, [0, 0])
     return job, job[0].said("False"), [end.said("True") for end in job]
 
@@ -108,6 +110,29 @@ def case_060_an_accumulating_loop_under_accelerate_sees_every_batch():
         require_close((first["loss"] + second["loss"]) / 2, plain["loss"])
 
 
+def sequences(together, *, size, passes):
+    """Its ``BatchNorm1d`` gets a sequence, so one row is enough. The last batch is short."""
+    torch.manual_seed(0)
+    data = TensorDataset(torch.randn(12 * size - 1, 2, 5))
+    model = nn.Sequential(nn.Conv1d(2, 3, 1), nn.BatchNorm1d(3))
+    accelerator, loader, optimizer, _ = accelerated(together, data, model, size, passes)
+    sizes = []
+    for (x,) in loader:
+        sizes.append(len(x))
+        with accelerator.accumulate(model):
+            accelerator.backward(model(x).square().mean())
+            optimizer.step()
+            optimizer.zero_grad()
+    assert model[1]._forward_pre_hooks == model[1]._forward_hooks == {}
+    return [len(loader), len(sizes), max(sizes)]
+
+
+def case_060_batch_norm_1d_after_a_convolution_sees_every_batch_in_parts():
+    if HAS_ACCELERATE:
+        loops = partial(sequences, size=2, passes=4), partial(sequences, size=4, passes=1)
+        assert compare(*loops)[2] == [[[12, 12, 1], [12, 12, 2]]] * 2
+
+
 def segments(together, *, is_frozen):
     torch.manual_seed(0)
     images = torch.randn(40, 3, 8, 8)
@@ -146,13 +171,13 @@ def largest_batch(together, *, length, size, passes=1):
     return {"sizes": sorted(set(sizes)), "weights": weights_of(model)}
 
 
-def largest_accumulated_batch(together, *, size=8, reduction="mean", norm=False, **options):
+def largest_accumulated_batch(together, *, size=8, reduction="mean", norm=(), skip=0, **options):
     """It counts its steps by ``sync_gradients``, as the manual of 0.7.0 advised."""
     data = points(16 * size)
-    model = nn.Sequential(nn.Linear(4, 2), *[nn.BatchNorm1d(2)] * norm, nn.Linear(2, 1))
+    model = nn.Sequential(nn.Linear(4, 2), *deepcopy(norm), nn.Linear(2, 1))
     accelerator, loader, optimizer, _ = accelerated(together, data, model, size, 4, **options)
-    sizes, steps = [], 0
-    for x, y in loader:
+    sizes, steps = [], skip // 4
+    for x, y in accelerator.skip_first_batches(loader, skip) if skip else loader:
         sizes.append(len(x))
         with accelerator.accumulate(model):
             accelerator.backward(mse_loss(model(x), y, reduction=reduction))
@@ -163,9 +188,9 @@ def largest_accumulated_batch(together, *, size=8, reduction="mean", norm=False,
     return {"sizes": sorted(set(sizes)), "weights": weights_of(model), "batches": len(sizes)}
 
 
-def same_weights(*programs):
+def same_weights(*programs, **settings):
     """Return the job, and the results of both machines."""
-    job, plain, machines = compare(*programs)
+    job, plain, machines = compare(*programs, **settings)
     for found in machines:
         require_close([one["weights"] for one in found], [one["weights"] for one in plain])
     return job, machines
@@ -188,24 +213,67 @@ def case_060_also_a_short_step_of_unequal_machines_is_divided():
     require(run_job(machine, SPEED=1), [0, 0])
 
 
+def case_060_no_share_is_rounded_up_to_an_even_one():
+    job, machines = same_weights(partial(largest_batch, length=56, size=10))
+    assert [max(found["sizes"]) for (found,) in machines] == [5, 5]
+    assert "GOSSIP_HVD_SHARES=aligned" in job[0].text
+
+
+def on_two_and_three_ranks(**settings):
+    """Batches of 3 and of 2 have no common divisor. Return the job, and each rank's largest."""
+
+    def machine(number):
+        plain = largest_batch(False, length=34, size=6)
+        found = largest_batch(True, length=34, size=3 - number)
+        require_close(found["weights"], plain["weights"])
+        say("size", max(found["sizes"]))
+
+    require(job := run_job(machine, ranks=[2, 3], SPEED=1, **settings), [0] * 5)
+    return job, [end.said("size")[0] for end in job]
+
+
+def case_060_batch_sizes_without_a_common_divisor_are_divided():
+    job, sizes = on_two_and_three_ranks()
+    assert sizes == [2, 1, 1, 1, 1]
+    assert "GOSSIP_HVD_SHARES=aligned" in job[0].text
+
+
 # 0.7.0 --------------------------------------------------------------------------------------------
 
 
-def case_070_shares_of_an_even_batch_are_even():
-    for (found,) in same_weights(partial(largest_batch, length=56, size=10))[1]:
+def case_070_shares_are_even_if_that_makes_none_larger():
+    for (found,) in same_weights(partial(largest_batch, length=58, size=12))[1]:
         assert not any(size % 2 for size in found["sizes"])
+
+
+def case_aligned_shares_are_those_of_070():
+    for (found,) in same_weights(partial(largest_batch, length=56, size=10), SHARES="aligned")[1]:
+        assert not any(size % 2 for size in found["sizes"])
+    assert on_two_and_three_ranks(SHARES="aligned")[1] == [3, 3, 2, 2, 2]
 
 
 def case_070_accelerate_divides_passes_where_a_batch_has_too_few_rows():
     if HAS_ACCELERATE:
+        pooled = [nn.Unflatten(1, (2, 1, 1)), nn.BatchNorm2d(2), nn.Flatten()]
         loops = (
             {"size": 1, "reduction": "sum"},
-            {"size": 2, "norm": True},
-            {"size": 3, "norm": True},
+            {"size": 2, "norm": [nn.BatchNorm1d(2)], "reduction": "sum"},
+            {"size": 3, "norm": [nn.BatchNorm1d(2, track_running_stats=False)], "skip": 4},
+            {"size": 2, "norm": pooled, "workers": 2},
         )
         job, machines = same_weights(*(partial(largest_accumulated_batch, **how) for how in loops))
-        assert all(one["batches"] < 16 for found in machines for one in found)
-        assert "mean over independent rows" not in job[0].text
+        assert [[max(one["sizes"]) for one in found] for found in machines] == [[1, 2, 3, 2]] * 2
+        assert all(one["batches"] < 16 for found in machines for one in found[:2])
+        assert job[0].text.count("cannot train on a single row") == 3
+        assert "already loaded" not in job[0].text
+
+
+def case_an_epoch_that_is_loaded_before_batch_norm_fails_trains_with_a_warning():
+    if HAS_ACCELERATE:
+        how = {"size": 2, "norm": [nn.BatchNorm1d(2)], "skip": 12, "workers": 2}
+        job, _, ((first,), (second,)) = compare(partial(largest_accumulated_batch, **how))
+        assert first["weights"] == second["weights"]
+        assert "already loaded" in job[0].text
 
 
 def case_a_summed_loss_of_070_is_told_the_argument_that_divides_its_passes():

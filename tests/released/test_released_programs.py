@@ -13,6 +13,8 @@ from ports import free_port
 from run_commands import RunMachines
 
 from gossip_hvd.job.environment import variables
+from gossip_hvd.job.shares import divide
+from gossip_hvd.job.step_division import StepDivision, StepShape
 from gossip_hvd.rendezvous.identity import (
     GRACE_PERIOD,
     IDENTITY,
@@ -40,6 +42,19 @@ def test_loops_with_same_batch():
 @needs("transformers", "5.0", "the optimizer of the cases")
 def test_trainers_with_same_batch():
     run_cases(f"{HERE / 'trainer_programs.py'}")
+
+
+@pytest.mark.parametrize("speeds", [(1, 1), (1, 1.1), (3, 1), (1, 0.6), (1, 1, 1), (1, 2, 4)])
+def test_no_pass_is_larger_than_the_share_of_060_at_declared_speeds(speeds):
+    machines = range(len(speeds))
+    for size in range(2 * len(speeds), 25):
+        shapes = dict.fromkeys(machines, StepShape(1, size, 1))
+        division = StepDivision(shapes, dict(enumerate(speeds)), has_declared_speeds=True)
+        shares = divide(size, speeds, [size] * len(speeds), 2)
+        for rows in range(2 * len(speeds), size + 1):
+            parts = [division.pieces(machine, [rows])[0].rows for machine in machines]
+            assert [row for part in parts for row in part] == [*range(rows)]
+            assert all(len(part) <= share for part, share in zip(parts, shares, strict=True))
 
 
 def slurm(job=None, hosts=0, step=None, tasks=0):

@@ -24,6 +24,7 @@ from gossip_hvd.methods import Method
 from gossip_hvd.rendezvous.run_folder import current_task
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.sites import Sites
+from gossip_hvd.torch.core.data.batch_norms import BatchNorms
 from gossip_hvd.torch.core.groups import torchrun
 from gossip_hvd.torch.core.groups.torchrun import warn
 from gossip_hvd.torch.core.hooks.compiler import keep_compiler_out
@@ -101,9 +102,11 @@ def attach(
     whole = models[""] if "" in models else torch.nn.ModuleDict(models)
     current.sample_weight.step = None
     current.sample_weight.has_computed_whole = False
-    norms = [*filter(_is_trained_batch_norm, whole.modules())]
-    current.sample_weight.has_batch_norm = bool(norms)
-    current.sample_weight.needs_two_rows = any(isinstance(m, torch.nn.BatchNorm1d) for m in norms)
+    current.sample_weight.has_batch_norm = any(map(_is_trained_batch_norm, whole.modules()))
+    if current.sample_weight.batch_norms is not None:
+        current.sample_weight.batch_norms.stop()
+    modules = (module for one in given.values() for module in one.modules())
+    current.sample_weight.batch_norms = BatchNorms(modules, len(current.node_ranks) > 1)
     dtensors.reshard(dtensors.fsdp_modules())
     offered: list[tuple[str, torch.Tensor]] = [*whole.named_parameters()]
     known = {p for _, p in offered}

@@ -13,7 +13,7 @@ from gossip_hvd.job.step_division import StepDivision, StepShape
 
 pytest.importorskip("torch")
 
-from gossip_hvd.torch.core.data.short_step import divide_short_step, exceeds_shares
+from gossip_hvd.torch.core.data.short_step import divide_among_ranks, exceeds_shares
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def test_the_weights_of_a_short_step_are_those_of_its_mean(shapes):
             usual = round(division.parts[machine] * shape.batch_size)
             for rank in range(shape.ranks):
                 place = machine, rank
-                own = divide_short_step(division, alone, np.arange(length), range(1), place)
+                own = divide_among_ranks(division, alone, np.arange(length), range(1), place)
                 assert len(own) == shape.passes
                 for rows, share in own:
                     assert 0 < len(rows) <= usual

@@ -7,6 +7,7 @@ Samplers divide an epoch of indices, all by the functions of ``epochs.py``:
 
 - ``batch_sampler.py`` keeps each machine's batch, and ``balanced.py`` and ``same_batch_sampler.py``
   a global one, whose shares follow measured speeds. ``short_step.py`` divides an epoch's last step.
+- ``batch_norms.py`` finds out whether the model can train on a single row.
 - ``job/shares.py`` cuts an epoch, and ``adapter/speeds.py`` lets the ranks agree on that.
 
 Under a trainer, ``same_batch`` divides the batches that any loader makes for one machine:

@@ -183,12 +183,17 @@ class SameBatch:
         """Divide among these machines; measure anew if one is new, or has another step now."""
         source = self._source
         shapes = {machine: StepShape(*one.shape) for machine, one in machines.items()}
-        division = StepDivision(shapes, _first_speeds(machines), source.interleaved)
-        division = division.with_rows_for_all_gpus()
+        is_declared = any(one.declared_speed for one in machines.values())
+        division = StepDivision(
+            shapes,
+            _first_speeds(machines),
+            source.interleaved,
+            has_declared_speeds=is_declared,
+            is_aligned=setting("SHARES") == "aligned",
+        ).with_rows_for_all_gpus()
         if self._joins != self._session.joins or shapes != self.division.shapes:
             self._joins = self._session.joins
             self._check = RowCheck()
-            is_declared = any(one.declared_speed for one in machines.values())
             self._planner = StepPlanner(
                 division, self._machine, follows_speeds=not is_declared, has_room_for=has_room_for
             )

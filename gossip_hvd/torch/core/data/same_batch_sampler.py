@@ -4,6 +4,10 @@ The sampler runs ahead of the loop when workers prefetch. So it keeps the plan o
 has yielded, and counts backward passes to know which of them the program is working on. In the
 first pass, and when a machine has joined, the ranks meet to find the first step that none of them
 has prefetched. A machine that has joined computes stand-in rows with the weight 0 until then.
+
+If an accumulating loop has a single row for a GPU, its first pass also shows whether batch norm can
+train on that. If not, the ranks meet again, give what they have yielded the weight 0, and repeat
+the step in whole passes.
 """
 
 from __future__ import annotations
@@ -11,7 +15,7 @@ from __future__ import annotations
 import math
 import random
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -30,10 +34,12 @@ from gossip_hvd.job.step_division import (
     gradient_weight,
     require_same_step,
 )
+from gossip_hvd.settings import setting
+from gossip_hvd.torch.core.data.batch_norms import BatchNorms
 from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
 from gossip_hvd.torch.core.data.epochs import Order, micro_batches
 from gossip_hvd.torch.core.data.random_state import noise_key, seed_noise
-from gossip_hvd.torch.core.data.short_step import divide_short_step, exceeds_shares
+from gossip_hvd.torch.core.data.short_step import divide_among_ranks, exceeds_shares
 from gossip_hvd.torch.core.device.cuda import has_room_for
 from gossip_hvd.torch.core.hooks.wrapped import weakly
 
@@ -60,6 +66,7 @@ class PlannedPass(NamedTuple):
         share: with this factor, the losses of all machines add up to one machine's.
         place: describes the step's rows and shares; equal on all ranks.
         ends_step, is_short: whether it is the step's last pass, and the step has fewer rows.
+        rows: how many this rank computes in it.
     """
 
     step: int
@@ -69,6 +76,7 @@ class PlannedPass(NamedTuple):
     place: str
     ends_step: bool
     is_short: bool
+    rows: int
 
 
 class Prefetched(NamedTuple):
@@ -79,6 +87,8 @@ class Prefetched(NamedTuple):
         has_met: whether it has been at a meeting before.
         steps, skipped: the unfinished steps that it has yielded, and how many the loop has skipped.
         counts_batches: whether its loop ends a step by its own count, and so needs all passes.
+        needs_two_rows: whether its batch norm layers fail on a single row; None if that is unknown.
+        can_repeat: whether it can still take back the step of its first pass.
     """
 
     machine: int
@@ -86,6 +96,8 @@ class Prefetched(NamedTuple):
     steps: int
     skipped: int
     counts_batches: bool
+    needs_two_rows: bool | None
+    can_repeat: bool
 
 
 class SameBatchSampler(DividedBatchSampler):
@@ -117,6 +129,8 @@ class SameBatchSampler(DividedBatchSampler):
         self._first_common_step = 0
         self._history = 0  # a hash of the rows and shares of all steps since then
         self._clock = math.inf
+        self._watched: tuple[_PlannedPosition, PlannedPass] | None = None  # until the next meeting
+        self._needed_two_rows = False  # before the first common step
         super().__init__(*arguments, **options)
         self._weight.before_step = weakly(self.count_batches), self._planner.begin_step
 
@@ -161,6 +175,10 @@ class SameBatchSampler(DividedBatchSampler):
         self._last_rows = 0 if self.drop_last else length % alone.step_size
         return alone
 
+    @property
+    def _norms(self) -> BatchNorms:
+        return self._weight.batch_norms or BatchNorms()
+
     def _choose_division(self, *, needs_two_rows: bool = False) -> StepDivision:
         """Divide rows wherever that is possible, since only then does the loop get every batch."""
         by_rows = _first_division(self._machines, may_divide_passes=False)
@@ -176,7 +194,8 @@ class SameBatchSampler(DividedBatchSampler):
         if self._has_begun:
             return
         self._has_begun = True
-        first = self._choose_division(needs_two_rows=self._weight.needs_two_rows)
+        norms = self._norms
+        first = self._choose_division(needs_two_rows=norms.are_known and norms.need_two_rows)
         self._first = first
         # Only the first pass shows whether the loop lets the caller end its steps.
         self._planner.plan(replace(first, is_whole=first.is_whole or first.divides_passes), 0)
@@ -195,6 +214,59 @@ class SameBatchSampler(DividedBatchSampler):
         advice = TO_OPT_IN if could_opt_in else TO_DIVIDE_PASSES
         screen.warn_on_each_machine(division.assumption(advice, self._weight.has_batch_norm))
 
+    # Batch norm --------------------------------------------------------------------------------
+
+    def _depends_on_batch_norm(self) -> bool:
+        """Return whether the plan depends on what is not yet known of the batch norm layers."""
+        if self._norms.are_known or not (self._norms.exist and self.steps):
+            return False
+        last_step = range(self.steps - 1, self.steps)
+        splits_last_step = exceeds_shares(self._first, self.division, last_step)
+        return splits_last_step or self._can_avoid_single_rows()
+
+    def _can_avoid_single_rows(self) -> bool:
+        if self._counts_batches or not self._first.has_single_rows:
+            return False
+        return self._choose_division(needs_two_rows=True).divides_passes
+
+    def _watch_batch_norm(self, planned: PlannedPass) -> None:
+        """Watch the pass that begins, if it is the first, or if its single rows are given up."""
+        if self._watched:
+            self._norms.watch(tolerate_one_value=self._can_avoid_single_rows())
+        elif planned.division.has_single_rows and self._planner.newest.divides_passes:
+            self._norms.watch(tolerate_one_value=True)
+        else:
+            self._norms.stop()
+
+    def _report_on_batch_norm(self) -> tuple[bool | None, bool]:
+        """Return ``needs_two_rows`` and ``can_repeat`` of ``Prefetched``."""
+        if self._watched is None:
+            return self._norms.need_two_rows if self._norms.are_known else None, False
+        position, first = self._watched
+        self._watched = None
+        is_open = position is self._position and not (position.is_exhausted or first.ends_step)
+        return self._norms.would_fail(first.rows), is_open
+
+    def _agree_on_batch_norm(self, ranks: Sequence[Prefetched]) -> None:
+        norms = self._norms
+        self._needed_two_rows = norms.need_two_rows
+        if seen := [one.needs_two_rows for one in ranks if one.needs_two_rows is not None]:
+            norms.need_two_rows = any(seen)
+            norms.are_known = True
+            self._first = self._choose_division(needs_two_rows=norms.need_two_rows)
+
+    def _announce_whole_passes(self, division: StepDivision, *, repeats: bool) -> None:
+        screen.say_on_each_machine(
+            "A batch norm layer cannot train on a single row, so the machines take whole batches, "
+            "which is right for any loss."
+        )
+        if not repeats:
+            screen.warn_on_each_machine(
+                "that layer uses its running statistics for the batches that are already loaded. "
+                f"To avoid that, {TO_OPT_IN}."
+            )
+        self._announce(division)
+
     # Meetings ----------------------------------------------------------------------------------
 
     def count_batches(self) -> None:
@@ -207,13 +279,20 @@ class SameBatchSampler(DividedBatchSampler):
         if self._planner.joins != current.joins and not current.is_joining:
             self._meet()
 
-    def _meet(self, *, skipped: int = 0) -> None:
-        """Divide among the machines that take part, from the first step that none has yielded."""
+    def _meet(self, *, skipped: int = 0) -> bool:
+        """Divide among the machines that take part, from the first step that none has yielded.
+
+        Returns:
+            Whether the present step begins again instead, so that its gradients must be dropped.
+        """
         self._begin()
         planner = self._planner
         position = self._position
         ahead = position.unfinished_steps if position else 0
-        mine = Prefetched(self._machine, self._has_met, ahead, skipped, self._counts_batches)
+        on_norms = self._report_on_batch_norm()
+        mine = Prefetched(
+            self._machine, self._has_met, ahead, skipped, self._counts_batches, *on_norms
+        )
         with session.current().patient():
             machines = Gathering(mine).wait()
         every = [one for ranks in machines.values() for one in ranks]
@@ -221,7 +300,6 @@ class SameBatchSampler(DividedBatchSampler):
         if position and (skipped := max(one.skipped for one in every)):
             position.move_to(position.done + skipped * self._passes)
         first = planner.steps + max(one.steps for one in older) - skipped
-        self._first_common_step = first
         self._history = 0
         self._newcomers = machines.keys() - {one.machine for one in older}
         for planned in position.planned.values() if position else ():
@@ -229,15 +307,26 @@ class SameBatchSampler(DividedBatchSampler):
         if self._newcomers:
             random.seed(repr(machines) + f"{session.current().joins}")
         self._counts_batches = any(one.counts_batches for one in older)
+        divided_rows = not self._first.divides_passes
+        self._agree_on_batch_norm(older)
         division = self._first.among(machines)
         if self._counts_batches:
             division = replace(division, may_divide_passes=False)
-        if self._first.divides_passes and not self._has_met:
+        gives_up_rows = divided_rows and self._first.divides_passes and division.divides_passes
+        repeats = gives_up_rows and all(one.can_repeat for one in every)
+        if repeats and position:
+            position.repeat_step()
+            first = planner.steps
+        if gives_up_rows:
+            self._announce_whole_passes(division, repeats=repeats)
+        elif not (divided_rows or self._has_met):
             self._announce(division)
         self._has_met = True
+        self._first_common_step = first
         planner.plan(division, first)
         planner.begin_windows(first)
         planner.measure_whole_steps(after=max(planner.steps, first - 1))
+        return repeats
 
     # Yielding ----------------------------------------------------------------------------------
 
@@ -252,37 +341,49 @@ class SameBatchSampler(DividedBatchSampler):
         if self._noise_key and (self._machine or self._noise_key[1]):
             seed_noise(int(torch.randint(2**31, (), device="cpu")), self._machine, self._noise_key)
         self._noise_key = None
+        if self._weight.step is None and self._depends_on_batch_norm():
+            self._norms.watch()
         return _PlannedPosition(self.division, self._machine, index, self._end_pass)
 
     def _rows_of(self, position: Any, order: Order, steps: range) -> Iterator[list[int]]:
         width = self._passes // self.accumulation  # Accelerate's batches each count as a step.
-        for start in range(steps.start - steps.start % width, steps.stop, width):
+        starts = range(steps.start - steps.start % width, steps.stop, width)
+        earlier = position.steps
+        while position.steps - earlier < len(starts):
             self._meet_newcomers()
+            start = starts[position.steps - earlier]
             together = range(max(start, steps.start), min(start + width, steps.stop))
-            yield from self._plan_step(position, order, together)
+            for batch in self._plan_step(position, order, together):
+                if position.fetched not in position.planned:  # The step has been taken back.
+                    break
+                yield batch
 
     def _plan_step(self, position: _PlannedPosition, order: Order, steps: range) -> list[list[int]]:
         """Return this rank's batches in an optimizer step, which has these steps of the sampler."""
         alone = self.division
         number = self._planner.steps + position.unfinished_steps
         division = self._planner.division(number)
-        absent = self._newcomers if number < self._first_common_step else set()
+        is_common = number >= self._first_common_step
+        absent = set() if is_common else self._newcomers
         if len(self._weight.nodes) == 1:  # Nobody else has to agree.
             division = division.among([self._machine])
         rows = order[alone.span(steps[0]).start : alone.span(steps[-1]).stop]
         is_short = len(rows) < division.rows
-        may_split = is_short and not self._weight.needs_two_rows
-        if may_split and exceeds_shares(division, alone, steps):
-            own = divide_short_step(division, alone, order, steps, (self._machine, self._rank))
+        by_ranks = division.divides_by_ranks and not division.is_whole
+        if is_short:
+            needs_two_rows = self._norms.need_two_rows if is_common else self._needed_two_rows
+            by_ranks = not needs_two_rows and exceeds_shares(division, alone, steps)
+        if by_ranks:
+            own = divide_among_ranks(division, alone, order, steps, (self._machine, self._rank))
         else:
             own = self._own_passes(division, order, steps, rows)
         equal = dict.fromkeys(division.parts, 1 / len(division.parts))
         parts = (equal if division.is_whole else division.parts) | dict.fromkeys(absent, 0.0)
         place = f"{zlib.crc32(rows.tobytes())} {parts}"
-        for nth, (_, share) in enumerate(own):
+        for nth, (batch, share) in enumerate(own):
             ends_step = nth == len(own) - 1
             planned = PlannedPass(
-                position.steps, division, parts, share, place, ends_step, is_short
+                position.steps, division, parts, share, place, ends_step, is_short, len(batch)
             )
             position.planned[position.fetched + nth] = planned
         position.steps += 1
@@ -305,13 +406,16 @@ class SameBatchSampler(DividedBatchSampler):
 
     # Training ----------------------------------------------------------------------------------
 
-    def begin_pass(self, lookahead: int, *, is_usual: bool) -> bool | None:
+    def begin_pass(
+        self, lookahead: int, *, is_usual: bool, zero_grad: Callable[[], None]
+    ) -> bool | None:
         """Return whether the caller must end a step with this pass; None if it counts by itself.
 
         Args:
             lookahead: how many batches the loader has taken when it yields its first one. If it
                 has taken more before the first pass, the program has resumed by skipping them.
             is_usual: whether there is one optimizer, which steps at the end of an epoch.
+            zero_grad: drops the gradients that this optimizer has accumulated.
         """
         position = self._position
         if position is None or position is not self._weight.position:
@@ -323,6 +427,11 @@ class SameBatchSampler(DividedBatchSampler):
             self._counts_batches |= not is_usual
             skipped = position.fetched - position.done - lookahead
             self._meet(skipped=skipped // self._passes if skipped > 1 else 0)
+            if self._depends_on_batch_norm() and not self._newcomers:
+                self._watched = position, position.planned[position.done]
+        elif self._watched and self._meet():
+            zero_grad()
+        self._watch_batch_norm(position.planned[position.done])
         may_divide_passes = self._planner.newest.may_divide_passes
         if self._passes == 1 or (self._counts_batches and not may_divide_passes):
             return None
@@ -335,8 +444,11 @@ class SameBatchSampler(DividedBatchSampler):
     def _end_pass(self, position: _PlannedPosition, planned: PlannedPass) -> None:
         """Time each step; all ranks are at the same point of their programs."""
         planner = self._planner
+        if position.batch is None:  # Otherwise the batch may have further passes.
+            self._norms.stop()
         if not self._has_met:
             self._counts_batches = True
+            self._watched = position, planned
             self._meet()
         elif planner.steps and self._weight.step is None:  # Another model has been attached.
             self._meet()
@@ -423,6 +535,15 @@ class _PlannedPosition(CountedPosition):
             self.move_to(self.done + 1)
         self.batch = None
 
+    def repeat_step(self) -> None:
+        """Plan again from the start of the present step; what has been yielded gets no weight."""
+        self.steps = self.planned[self.done].step
+        self.planned = {
+            index: one._replace(step=self.steps, share=0.0, ends_step=False)
+            for index, one in self.planned.items()
+            if index < self.fetched
+        }
+
     def _pass_of(self, optimizer: object) -> PlannedPass:
         index = self.index(optimizer) if self.batch is None else self.batch
         return self.planned.get(index) or self.planned[self.fetched - 1]
@@ -444,10 +565,23 @@ def _first_division(machines: Mapping[int, Any], *, may_divide_passes: bool) -> 
     names = [f"machine {number}" for number in range(len(shapes))]
     require_same_step(dict(zip(names, shapes.values(), strict=True)), "the accumulation")
     speeds = {m: shapes[m].ranks * (one["speed"] or 1.0) for m, one in machines.items()}
-    plain = StepDivision(shapes, speeds, may_divide_passes=may_divide_passes)
-    # A single process may use DataParallel; respect that if the batch has room.
+    plain = StepDivision(
+        shapes,
+        speeds,
+        may_divide_passes=may_divide_passes,
+        has_declared_speeds=any(one["speed"] for one in machines.values()),
+        is_aligned=setting("SHARES") == "aligned",
+    )
+    by_ranks = replace(plain, by_ranks=True)
+    if by_ranks.divides_by_ranks and _has_rows_for_all_ranks(shapes) and not plain.is_aligned:
+        # Units that are common to all batch sizes may be missing, or give a rank a larger batch.
+        is_larger = (max(plain.batch_sizes(m)) > max(by_ranks.batch_sizes(m)) for m in shapes)
+        if plain.units < len(shapes) or any(is_larger):
+            return by_ranks
+    # A single process may use DataParallel; respect that if the batch has room, and no share grows.
     spread = {m: shapes[m]._replace(devices=one["GPUs"] or 1) for m, one in machines.items()}
-    if (division := replace(plain, shapes=spread)).units >= 2 * len(shapes):
+    division = replace(plain, shapes=spread)
+    if division.units >= 2 * len(shapes) and (plain.is_aligned or division.parts == plain.parts):
         return division
     if plain.units >= len(shapes):
         return plain

@@ -1,7 +1,8 @@
-"""Divides the short last step of an epoch, so that no pass is larger than a machine's usual share.
+"""Divides a step that lacks the usual units, so that no pass is larger than a rank's usual share.
 
 ``StepDivision.pieces`` lets every machine compute a batch that it cannot divide in its usual units.
-A batch that only fits into memory when it is divided must be cut into smaller parts instead.
+A batch that only fits into memory when it is divided must be cut into smaller parts instead. That
+concerns the short last step of an epoch, and every step if the machines divide rows by ranks.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ def exceeds_shares(division: StepDivision, alone: Division, steps: range) -> boo
     return any(one.is_repeated and sizes[one.number] > round(smallest) for one in pieces)
 
 
-def divide_short_step(
+def divide_among_ranks(
     division: StepDivision, alone: Division, order: Order, steps: range, place: tuple[int, int]
 ) -> list[tuple[list[int], float]]:
     """Return a rank's batches, each with the factor by which the machines' losses add up.
@@ -53,14 +54,16 @@ def divide_short_step(
     own_shape = shapes[machine]
     width = own_shape.passes // alone.ranks[0].accumulation
     usual = [
-        Batching(round(division.parts[one] * (shape.batch_size or 0)), shape.passes // width)
+        Batching(size, shape.passes // width)
         for one, shape in shapes.items()
-        for _ in range(shape.ranks)
+        for size in division.batch_sizes(one)
     ]
     rank = local_rank + sum(shape.ranks for one, shape in shapes.items() if one < machine)
     # Even batches stay even, so the rows are dealt in pairs if that is possible.
-    unit = math.gcd(2, alone.length, *(one.batch_size for one in usual))
-    units = order.reshape(-1, unit)
+    of_step = order[alone.span(steps[0]).start : alone.span(steps[-1]).stop]
+    unit = math.gcd(2, len(of_step), *(one.batch_size for one in usual))
+    units = of_step.reshape(-1, unit)
+    steps = range(len(steps))
     of_job = Division(len(units), tuple(Batching(n // unit, k) for n, k in usual), borrows=False)
     limit = of_job.ranks[rank].batch_size
     everyone = [range(len(usual))]

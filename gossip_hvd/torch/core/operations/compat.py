@@ -20,6 +20,9 @@ VERSION = release(torch.__version__)
 
 HAS_FSDP2 = VERSION >= (2, 6)
 
+CAN_FORCE_EAGER = VERSION >= (2, 6)
+"""Whether ``torch.compiler.set_stance`` can turn compilation off for a while."""
+
 GLOO_HAS_BFLOAT16 = VERSION >= (2, 2)
 
 NEWER_DTYPES = {

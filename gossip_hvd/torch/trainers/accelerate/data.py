@@ -162,11 +162,14 @@ def _follow_passes(accelerator: Any, sampler: SameBatchSampler, lookahead: int) 
     alive = weakref.ref(sampler)
     own_accumulate = accelerator.accumulate
 
+    def zero_grad() -> None:
+        accelerator._optimizers[0].optimizer.zero_grad()  # Its wrapper waits for the step's end.
+
     def accumulate(*models: Any) -> Any:
         if (batches := alive()) is not None:
             is_usual = accelerator.gradient_state.sync_with_dataloader
             is_usual &= len(accelerator._optimizers) == 1
-            ends_step = batches.begin_pass(lookahead, is_usual=is_usual)
+            ends_step = batches.begin_pass(lookahead, is_usual=is_usual, zero_grad=zero_grad)
             if ends_step is not None:
                 accelerator.step = accelerator.gradient_accumulation_steps - 1 if ends_step else 0
         return own_accumulate(*models)
