@@ -20,7 +20,7 @@ from pathlib import Path
 from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.engine.device_stage import runs_on_device
 from gossip_hvd.methods import METHODS, Method, method_of
-from gossip_hvd.methods.choices import CHOICES, FEW
+from gossip_hvd.methods.choices import CHOICES, FEW, Choice
 from gossip_hvd.methods.recipes import RECIPES
 from gossip_hvd.methods.registry import ALIASES
 from gossip_hvd.methods.support import why_no_keras_sgd, why_no_node_loss, why_no_tape
@@ -52,8 +52,14 @@ BANDS = {
 
 KEEP = "nothing: keep Horovod or DDP"
 
-DEFAULT = "up to 0.3, if machines are now and then late", "no option: the default, Crossover-SGD"
-DEFAULT_COST = "no measured loss of accuracy on 4 nodes; 0.3 points on 16"
+LATE = "up to 0.3, if machines are now and then late"
+LATE_COST = "about 1.1 times the default's steps; 0.5 points behind all-reduce on 16 nodes"
+
+DEFAULT = (
+    "Without an option, a job runs Crossover-SGD as its paper defines it, with no measured loss of "
+    "accuracy on 4 nodes, and 0.3 points on 16. It draws a peer for each segment of the model, so "
+    "nearly every node is a peer in every step, and it gains nothing against late machines."
+)
 
 LEGEND = (
     "For example, a model of 100 MB takes 0.8 s to transfer at 1 Gbit/s. Stay with "
@@ -94,10 +100,15 @@ def choices() -> str:
     for name, (end, cost) in BANDS.items():
         row = by_name[name]
         band, start = f"up to {end:g}" if end < math.inf else f"above {start:g}", end
-        typed = "`" + row.text.replace("'", '"') + "`"
-        rows.append((band, KEEP if name == "allreduce" else typed, row.speed, cost))
-    rows.insert(1, (*DEFAULT, by_name["default"].speed, DEFAULT_COST))
-    return f"{markdown(('transfer ÷ compute', 'what to type', 'gain', 'cost'), rows)}\n{LEGEND}\n"
+        rows.append((band, KEEP if name == "allreduce" else _typed(row), row.speed, cost))
+    late = by_name["one-peer-delayed"]
+    rows.insert(1, (LATE, _typed(late), late.speed, LATE_COST))
+    table = markdown(("transfer ÷ compute", "what to type", "gain", "cost"), rows)
+    return f"{table}\n{DEFAULT}\n\n{LEGEND}\n"
+
+
+def _typed(row: Choice) -> str:
+    return "`" + row.text.replace("'", '"') + "`"
 
 
 def features_of(method: Method, delayed: Method | None = None) -> dict[str, str]:

@@ -12,10 +12,10 @@ from gossip_hvd.methods.choices import CHOICES
 from gossip_hvd.methods.plan import DELAYED
 
 OPTIONS: dict[str, Mapping[str, Any]] = {
-    **{choice.name: choice.arguments for choice in CHOICES if choice.timing == DELAYED},
+    **{row.name: row.arguments for row in CHOICES if row.timing == DELAYED and not row.segments},
     "delayed-accurate": {"recipe": "accurate", "timing": DELAYED, "warm_up": 1},
 }
-"""The delayed options that ``plan`` recommends, and the delayed form of the accurate recipe."""
+"""The delayed options that ``plan`` recommends for a link, and the delayed accurate recipe."""
 
 
 @dataclass(frozen=True)

@@ -39,6 +39,7 @@ from benchmarks.studies.skew import SKEW
 from benchmarks.studies.sparse import SPARSE_IMAGES, SPARSE_PRETRAINED, SPARSE_TEXT
 from benchmarks.studies.sparse_rates import RATES_IMAGES, RATES_PRETRAINED, RATES_TEXT
 from benchmarks.studies.sparse_scaling import SCALING_IMAGES, SCALING_PRETRAINED, SCALING_TEXT
+from benchmarks.studies.stragglers import STRAGGLERS
 from benchmarks.studies.text import TEXT
 from benchmarks.studies.timings import TIMINGS
 from benchmarks.studies.transient import TRANSIENT
@@ -77,6 +78,7 @@ STUDIES: Mapping[str, Study] = {
     "transient": TRANSIENT,
     "gossipgrad": GOSSIPGRAD,
     "timings": TIMINGS,
+    "stragglers": STRAGGLERS,
     "backward": CLIPPED_IMAGES,
     "backward_text": CLIPPED_TEXT,
     "text": TEXT,

@@ -17,6 +17,7 @@ QUESTIONS = {
     "Do the claims of Gossip-PGA and -AGA hold?": "transient",
     "Do the claims of GossipGraD hold?": "gossipgrad contraction",
     "What do delay and quantization cost gossip?": "backward backward_text timings text",
+    "What do the options against late machines cost?": "stragglers",
     "Can gossip match all-reduce on 64 nodes?": "recipe",
     "Do sites cost accuracy?": "sites",
     "Do the recipes match all-reduce on images?": "accurate accurate_batches late",

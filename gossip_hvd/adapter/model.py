@@ -242,9 +242,11 @@ class Model:
                 batch=2 * self.batch_bytes,  # A batch's last bucket may exceed it.
             )
 
-        asked, tuner = Choice(chosen.timing, chosen.wire_dtype), None
+        segments = AUTO if chosen.auto_segments else None
+        asked, tuner = Choice(chosen.timing, chosen.wire_dtype, segments), None
         if AUTO in asked and not self.method.reduces_late(of_method(asked.timing)):
-            tuner = AutoTuner(self.method, asked, self.session.notices.tells)
+            tells = self.session.notices.tells
+            tuner = AutoTuner(self.method, asked, tells, times_peers=chosen.is_auto_recipe)
         if self.method.needs.shared and AUTO in self.method.options().values():
             tuner = MethodTuner(self.method, asked, self.session.notices.tells)
         how = {"timing": chosen.timing, "staleness": chosen.staleness, "tuner": tuner}

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal
 
 from gossip_hvd.advice import name_of
+from gossip_hvd.buffer.blocks import BLOCKS, DefaultSegments, Segments
 from gossip_hvd.buffer.layout import require_aligned
 from gossip_hvd.collectives.reductions import OF_A_NODE, reduction
 from gossip_hvd.compression.codec import CODECS
 from gossip_hvd.engine.applying import NAN_POLICIES
 from gossip_hvd.engine.backward import why_it_blocks
-from gossip_hvd.engine.choice import AUTO
+from gossip_hvd.engine.choice import AUTO, can_share_peers
 from gossip_hvd.engine.chunks import wire_dtypes
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.job.notices import Start
@@ -29,7 +30,7 @@ WIRE_DTYPES = (None, *(name for name, codec in CODECS.items() if codec.gossips))
 
 NOTHING_TO_CHOOSE = (
     "recipe='auto' has no effect: this method and the options beside it leave neither timing nor "
-    "wire_dtype to choose."
+    "wire_dtype nor segments to choose."
 )
 
 Timing = Literal["backward", "blocking", "delayed", "auto", "atc", "awc"]
@@ -67,6 +68,8 @@ class EngineOptions:
             ``"skip"`` leaves this part of the model out of the exchange, ``"ignore"`` sends it.
         progress: what continues an exchange while the model computes: ``"thread"``, or ``"hooks"``
             at every gradient, which need no thread; ``"auto"`` is ``"thread"``.
+        is_auto_recipe: whether the program has asked for ``recipe="auto"``; no option by itself.
+        auto_segments: whether that recipe may give all segments one peer; no option either.
     """
 
     seed: int = 0
@@ -77,11 +80,13 @@ class EngineOptions:
     asks: int | None = None
     nan_policy: str = "raise"
     progress: str = "auto"
+    is_auto_recipe: bool = field(default=False, metadata={"derived": True})
+    auto_segments: bool = field(default=False, metadata={"derived": True})
 
     @classmethod
     def names(cls) -> list[str]:
         """The names of all options."""
-        return [f.name for f in fields(cls)]
+        return [f.name for f in fields(cls) if not f.metadata.get("derived")]
 
     @classmethod
     def take(cls, options: dict[str, Any]) -> EngineOptions:
@@ -148,6 +153,7 @@ def choose(
     method: str | Method | None,
     options: dict[str, Any],
     blocks: Callable[[Method], str] = lambda _: "",
+    segments: Segments = BLOCKS,
 ) -> tuple[Method, EngineOptions, Start]:
     """What a user's arguments stand for, and what the first line of the run says of them.
 
@@ -155,6 +161,7 @@ def choose(
         method: as given; None for the default.
         options: all other keyword arguments.
         blocks: why the adapter cannot overlap a method with backward; empty if it can.
+        segments: as given.
     """
     options.update(recipe_from_environment(method, options))
     recipe, bits = options.get("recipe"), options.get("bits")
@@ -163,6 +170,8 @@ def choose(
     chosen = method_of(setting("METHOD", method), EngineOptions.names(), **options)
     if recipe == AUTO:
         common = _left_to_the_tuner(chosen, common, default_timing=default)
+        is_open = isinstance(segments, DefaultSegments) and can_share_peers(chosen)
+        common = replace(common, is_auto_recipe=True, auto_segments=is_open)
         default = default and common.timing != AUTO
     if chosen.needs.shared:
         common, default = _for_a_shared_model(chosen, common, default=default), False
@@ -173,7 +182,7 @@ def choose(
     is_named = given("METHOD", method) or recipe == AUTO
     loud = not is_named or bool(reason and not default)
     note = _fewer_bits(chosen, common.timing, recipe if bits is None else None)
-    if recipe == AUTO and AUTO not in (common.timing, common.wire_dtype):
+    if recipe == AUTO and not (AUTO in (common.timing, common.wire_dtype) or common.auto_segments):
         loud, note = True, NOTHING_TO_CHOOSE
     return chosen, common, Start(chosen.name, common.timing, reason, is_named, loud, note)
 

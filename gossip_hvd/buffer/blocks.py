@@ -18,6 +18,16 @@ BlockFinder = Callable[[Sequence[str]], Mapping[str, str]]
 Segments = str | int | BlockRule | Mapping[str, Sequence[str]]
 """What users pass as ``segments``."""
 
+
+class DefaultSegments(str):
+    """The class of ``BLOCKS``, which tells it from a ``"blocks"`` that the program has given."""
+
+    __slots__ = ()
+
+
+BLOCKS = DefaultSegments("blocks")
+"""The default of ``segments``; ``recipe="auto"`` may change only this one."""
+
 UNNAMED_SEGMENTS = 16
 """Number of segments of a model whose parameters' names show no blocks."""
 

@@ -404,8 +404,13 @@ def _print_table(situation: Situation, methods: Mapping[str, Method], job: Job) 
     method = advice.row.method
     has_no_options = method.name in METHODS and method == method_of(method.name)
     name = method.name if has_no_options else advice.row.name
+    if advice.row.segments:
+        name = f"{method.name}, one peer"
     baselines = {one: method_of(one) for one in BASELINES}
-    found = _all_predictions(situation, {**methods, **baselines, name: method}, job)
+    others_by_name = {one: m for one, m in {**methods, **baselines}.items() if one != name}
+    found = _all_predictions(situation, others_by_name, job)
+    its_job = job.in_one_segment() if advice.row.segments else job
+    found += _all_predictions(situation, {name: method}, its_job)
     found.sort(key=lambda one: one.method)
     key = (name, advice.choice.timing, advice.choice.wire_dtype)
     choice = next(one for one in found if (one.method, one.timing, one.wire_dtype) == key)

@@ -238,7 +238,11 @@ def flags_of(row: Choice) -> list[str]:
     arguments = dict(row.arguments)
     if "recipe" not in arguments:
         arguments = {"method": row.method.name} | arguments
-    return [f"--{name.replace('_', '-')} {value}" for name, value in arguments.items()]
+    segments = [f"--option segments={arguments.pop('segments')}"] if row.segments else []
+    return [
+        *(f"--{name.replace('_', '-')} {value}" for name, value in arguments.items()),
+        *segments,
+    ]
 
 
 def _labelled(label: str, text: str, width: int) -> str:

@@ -1,4 +1,4 @@
-"""Which timing and wire a job should use, from its measured times; no I/O, no clock.
+"""Which timing, wire and segments a job should use, from its measured times; no I/O, no clock.
 
 The candidates are the rows of gossip in the table of choices, and the rule is that of ``plan``: the
 first row whose step, times the steps that it needs for the same loss, is about the shortest.
@@ -7,23 +7,25 @@ first row whose step, times the steps that it needs for the same loss, is about 
     delayed              step = compute + part · max(0, pipelined(t) − compute)
 
 where t is the time of an exchange on that wire, and ``part`` of all steps have one. Fewer bits do
-not shorten the latency, and add the trip of the receiver's answer.
+not shorten the latency, and add the trip of the receiver's answer. To each step comes the wait for
+late peers with that number of peers and that timing (``Lateness``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import product
 from typing import NamedTuple
 
 from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.methods.choices import (
     CHOICES,
-    DELAYED_STEPS,
     FEW,
     LONG_WAIT,
+    ONE_SEGMENT,
     first_fast_enough,
-    multiple_on,
 )
+from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.crossover import Crossover
 from gossip_hvd.methods.plan import DELAYED, of_method, plain_name
 
@@ -45,7 +47,8 @@ BRIEF = 0.015
 """Seconds of an exchange that fewer bits do not shorten: its messages cost more than its bytes."""
 
 DEAD_BAND = 1.25
-"""A choice stays if it would be the best one on a link that is so many times slower or faster."""
+"""A choice stays if it would be the best one on a link that is so many times slower or faster, or
+with so many times longer or shorter waits for late peers."""
 
 LINK_SHARE, HIDDEN = 0.5, 0.9
 """The parts of a step that a sparse round may fill: with its bytes, which leaves the rest of the
@@ -59,23 +62,45 @@ PROBING, PROBE_SECONDS, PROBE_ROUNDS = 1 / 60, 10.0, 10
 
 
 class Choice(NamedTuple):
-    """The options ``timing`` and ``wire_dtype``."""
+    """The options ``timing``, ``wire_dtype`` and ``segments``, which is None for the job's own."""
 
     timing: str
     wire_dtype: str | None
+    segments: str | None = None
 
     @property
     def is_delayed(self) -> bool:
         """Whether a round travels during the next step."""
         return plain_name(self.timing) == DELAYED
 
+    @property
+    def has_one_peer(self) -> bool:
+        """Whether all segments have the same peer in a round."""
+        return self.segments == ONE_SEGMENT
+
+    def plain(self) -> dict[str, str | None]:
+        """The values that a checkpoint stores."""
+        segments = {"segments": self.segments} if self.segments else {}
+        return {"timing": self.timing, "wire_dtype": self.wire_dtype, **segments}
+
     def __str__(self) -> str:
         """The options as a user types them."""
         wire = f", wire_dtype={self.wire_dtype!r}" if self.wire_dtype else ""
-        return f"timing={plain_name(self.timing)!r}{wire}"
+        segments = f"segments={self.segments!r}, " if self.segments else ""
+        return f"{segments}timing={plain_name(self.timing)!r}{wire}"
 
 
-GOSSIP = [Choice(of_method(r.timing), r.wire_dtype) for r in CHOICES if r.method == Crossover()]
+_ROWS = {
+    Choice(of_method(row.timing), row.wire_dtype, row.segments): row
+    for row in CHOICES
+    if row.method == Crossover()
+}
+GOSSIP = list(_ROWS)
+
+
+def can_share_peers(method: Method) -> bool:
+    """Whether a running job can give all segments one peer: its rounds only mix, by segment."""
+    return method.linear and method.needs.segmented and bool(method.needs.gossiped)
 
 
 def after_first_gradient(compute: float) -> float:
@@ -99,6 +124,41 @@ def pipelined(compute: float, transfer: float, latency: float) -> float:
     return max(transfer, latency, (min(compute, transfer + latency) + transfer + latency) / 2)
 
 
+class Lateness(NamedTuple):
+    """The mean seconds for which a step would wait for late peers on a free link.
+
+    Attributes:
+        compute: the mean seconds of the slowest node's computation, which these waits come after.
+        many_peers: with the job's own segments.
+        many_peers_delayed: with these, and delayed timing.
+        one_peer: with one peer for all segments.
+        one_peer_delayed: with that, and delayed timing.
+    """
+
+    compute: float
+    many_peers: float
+    many_peers_delayed: float
+    one_peer: float
+    one_peer_delayed: float
+
+    def wait(self, choice: Choice, exchange: float) -> float:
+        """The wait with this choice, whose exchange takes so many seconds.
+
+        A delay gives a late peer the time that the exchange leaves of a step. An exchange that is
+        longer than the computation leaves none, but hides a part of the lateness itself. The
+        curve between these ends is fitted to ``pace``.
+        """
+        undelayed, delayed = self[3:] if choice.has_one_peer else self[1:3]
+        if not choice.is_delayed:
+            return undelayed
+        load = exchange / self.compute
+        return delayed + (undelayed - delayed) * load**2 if load < 1 else undelayed / load
+
+    def scaled(self, factor: float) -> Lateness:
+        """The same computation, with so many times the waits."""
+        return Lateness(self.compute, *(factor * wait for wait in self[1:]))
+
+
 class Times(NamedTuple):
     """What the ranks have measured.
 
@@ -112,6 +172,7 @@ class Times(NamedTuple):
         hidden: seconds from the first gradient to the round; 0 if nothing can be sent then.
         split: for all-reduce, bits when it is delayed over bits when it is not; otherwise 0.
         nodes: how many train together.
+        late: what late peers cost; None if nothing.
     """
 
     compute: float
@@ -123,6 +184,7 @@ class Times(NamedTuple):
     hidden: float = 0.0
     split: float = 0.0
     nodes: float = 2
+    late: Lateness | None = None
 
     def step(self, choice: Choice, measured: Choice) -> float:
         """Seconds of a step with this choice, if the times were ``measured`` with that one."""
@@ -130,6 +192,11 @@ class Times(NamedTuple):
         if choice.wire_dtype and choice.wire_dtype != measured.wire_dtype:
             narrow = seconds * WIDTHS[choice.wire_dtype].bits / self.bits
             seconds = max(narrow, self.values / NARROWING, BRIEF)
+        late = self.late.wait(choice, seconds + latency) if self.late else 0.0
+        return self._punctual_step(choice, seconds, latency) + late
+
+    def _punctual_step(self, choice: Choice, seconds: float, latency: float) -> float:
+        """Seconds of a step without late peers, if the bytes of a round take so many."""
         if not choice.is_delayed:
             return self.compute + self.part * exposed(seconds, latency, self.hidden)
         if self.split:
@@ -144,7 +211,8 @@ class Times(NamedTuple):
 
     def steps(self, choice: Choice) -> float:
         """The multiple of the steps that this choice needs for the same loss."""
-        return multiple_on(DELAYED_STEPS, self.nodes) if choice.is_delayed else 1.0
+        timing = "awc" if choice.is_delayed else "atc"
+        return _ROWS[Choice(timing, None, choice.segments)].steps_on(self.nodes)
 
 
 class LinkProbe(NamedTuple):
@@ -195,7 +263,9 @@ def rounds_between_probes(step: float, probe: float) -> int:
 def possible(asked: Choice, timings: Sequence[str]) -> list[Choice]:
     """What a job may use whose method allows these timings; it begins with the first."""
     given = {name: value for name, value in asked._asdict().items() if value != AUTO}
-    allowed = (one for one in GOSSIP if "timing" in given or one.timing in timings)
+    allowed = [one for one in GOSSIP if "timing" in given or one.timing in timings]
+    if "segments" in given:  # The rows with one peer would change the order of the others.
+        allowed = [one for one in allowed if not one.has_one_peer]
     return list(dict.fromkeys(one._replace(**given) for one in allowed))
 
 
@@ -204,6 +274,8 @@ def choose(choices: Sequence[Choice], times: Times) -> Choice:
 
     A job cannot tell a gain of less than ``BRIEF`` in a step from noise, so it takes none.
     """
+    if times.late is None:
+        choices = [choice for choice in choices if not choice.has_one_peer]
     costs = [times.steps(choice) * times.step(choice, choices[0]) for choice in choices]
     within_noise = next(i for i, cost in enumerate(costs) if cost <= min(costs) + BRIEF)
     return choices[min(within_noise, first_fast_enough(costs))]
@@ -211,8 +283,9 @@ def choose(choices: Sequence[Choice], times: Times) -> Choice:
 
 def follow(choices: Sequence[Choice], present: Choice, times: Times) -> Choice:
     """Return the choice for these times, or the present one within its ``DEAD_BAND``."""
-    for factor in (DEAD_BAND, 1 / DEAD_BAND):
-        if choose(choices, times._replace(transfer=factor * times.transfer)) == present:
+    for link, peers in product((DEAD_BAND, 1 / DEAD_BAND), repeat=2):
+        late = times.late and times.late.scaled(peers)
+        if choose(choices, times._replace(transfer=link * times.transfer, late=late)) == present:
             return present
     return choose(choices, times)
 

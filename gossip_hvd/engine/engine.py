@@ -29,6 +29,7 @@ from gossip_hvd.engine.choice import Choice
 from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.engine.edits import Edits
+from gossip_hvd.engine.lateness import RankSamples, Timeline
 from gossip_hvd.engine.lead import Lead
 from gossip_hvd.engine.membership import FixedNodes
 from gossip_hvd.engine.merge import Merge
@@ -38,7 +39,7 @@ from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.round_timer import RoundTimer, RoundTimes
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.scheduler import ROUNDS, Action, Scheduler
-from gossip_hvd.engine.tuner import AutoTuner, gain_of_auto
+from gossip_hvd.engine.tuner import AutoTuner, gain_against_lateness, gain_of_auto
 from gossip_hvd.engine.weight_changes import WeightChanges
 from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import BLOCKING, GRADIENTS, WEIGHTS, Round
@@ -211,9 +212,11 @@ class Engine:
         if self.tuner:
             yield from self.tuner.timed(self.rounds, self.number, run())
             return
+        number = self.number
         self._timer.round_begins(self.rounds.early)
         yield from run()
         self._timer.round_ends()
+        self._timer.keep_sample(number)
 
     def _restartable(self, operation: Callable[[], Steps]) -> Steps:
         """Run an operation that asks the scheduler what is due; again, if the nodes change."""
@@ -448,6 +451,16 @@ class Engine:
     def gain_of_auto(self, times: RoundTimes) -> str:
         """Say what ``recipe="auto"`` would gain if the link causes this wait; empty if nothing."""
         return gain_of_auto(self.rounds, times)
+
+    @property
+    def step_samples(self) -> RankSamples:
+        """The times of this rank's last steps, for a ``Timeline`` of all nodes."""
+        return RankSamples(self._timer.processor, tuple(self._timer.samples))
+
+    def gain_against_lateness(self, timeline: Timeline) -> str:
+        """Say which options would pay against late peers; empty if none, or if a tuner acts."""
+        acts = self.tuner is not None and self.tuner.times_peers
+        return "" if acts else gain_against_lateness(self.rounds, timeline)
 
     @property
     def method(self) -> Method:

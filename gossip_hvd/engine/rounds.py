@@ -53,6 +53,7 @@ from gossip_hvd.methods.plan import (
     halved,
     of_method,
     weighted,
+    with_one_peer,
 )
 
 
@@ -68,6 +69,7 @@ class RoundRunner:
         early: the flight that has started during backward, until it is due; else None.
         vectors: what the method averages in place of the gradients; None if it has no ``Reducer``.
         unpruned: whether this step has yet to clear the method's arrays where weights are zero.
+        one_peer: whether all segments have the peers of the first one; a tuner sets it.
         last_plan: of the round that was sent last; None before the first.
         origin, slowed: see ``Context``.
         origin_in_flight: the origin that the last round has sent, until its notes have arrived.
@@ -89,6 +91,7 @@ class RoundRunner:
         self.flying: list[Flight] = []
         self.early: Flight | None = None
         self.ctx = ctx
+        self.one_peer = False
         self.set_context(ctx)
 
     def set_context(self, ctx: RankContext) -> None:
@@ -158,6 +161,8 @@ class RoundRunner:
     def plan(self, number: int, state: State | None = None) -> Round:
         """Return what this node sends and receives in a round, by default in the present state."""
         plan = self.method.plan(state or self.state, number, self.ctx.node)
+        if self.one_peer:
+            plan = with_one_peer(plan, self.state.segments)
         plan = self.scheduler.adjust_plan(plan, self.ctx.cluster.shares, self.ctx.node)
         return halved(plan) if self.ctx.fp16 else plan
 

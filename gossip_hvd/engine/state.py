@@ -115,7 +115,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         **({"cell": ctx.saved_chunk} if ctx.saved_chunk else {}),
         **({"interleaved": True} if ctx.interleaved else {}),
         **({"stripes": len(ctx.shard)} if len(ctx.shard) > 1 else {}),
-        **({"chosen": chosen._asdict()} if (chosen := _choice(engine)) else {}),
+        **({"chosen": chosen.plain()} if (chosen := _choice(engine)) else {}),
         **({"split": engine.rounds.vectors.saved()} if engine.rounds.vectors else {}),
         **({"edits": engine.edits.saved()} if engine.edits else {}),
         "state": asdict(engine.state),
@@ -423,7 +423,7 @@ def _read_snapshot(
     require_same(entry, _wire(engine), differs)
     note = take(entry, "note", list)
     after, method = restored(engine.state, state), engine.method
-    plan = method.plan(after, max(0, number - 1), engine.ctx.node)
+    plan = engine.rounds.plan(max(0, number - 1), after)
     numbers = len(note) == len(method.note(after, plan.number, Context()))
     numbers = numbers and all(map(is_number, note))
     if number < 1 or not engine.scheduler.is_delayed(plan) or not numbers:

@@ -1,7 +1,8 @@
 """Auto-tuning: ranks measure their link for as long as the job runs, and all make the same choice.
 
 ``AutoTuner`` chooses timing and wire for ``recipe="auto"``, or for either option if it is
-``"auto"``. ``MethodTuner`` chooses the ratio for ``compression_ratio="auto"``.
+``"auto"``. For the recipe it also times late peers, and chooses the number of peers in a step.
+``MethodTuner`` chooses the ratio for ``compression_ratio="auto"``.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
 from itertools import pairwise
-from statistics import median
-from typing import Any
+from statistics import fmean, median
+from typing import Any, NamedTuple
 
 from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.engine.choice import (
@@ -20,8 +21,10 @@ from gossip_hvd.engine.choice import (
     BRIEF,
     LAYERS,
     Choice,
+    Lateness,
     LinkProbe,
     Times,
+    can_share_peers,
     choose,
     follow,
     needs_sparse,
@@ -30,6 +33,9 @@ from gossip_hvd.engine.choice import (
 )
 from gossip_hvd.engine.dry_run import MAX_BYTES, DryRun, PeerBytes
 from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.lateness import FEWEST_STEPS, Timeline
+from gossip_hvd.engine.lateness_vote import LatenessVote
+from gossip_hvd.engine.processor import CpuTimes, cpu_times
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.round_timer import RoundTimer, RoundTimes
 from gossip_hvd.engine.rounds import RoundRunner
@@ -46,7 +52,11 @@ TRIAL, MOST_ROUNDS = 8, 100
 """Rounds before the first review of a choice, and the most rounds between two reviews."""
 
 TIMED_STEPS = 3
-"""Steps before a probe of the link, whose median counts; only these wait for the GPU."""
+"""Steps before a probe of the link, whose median counts. Only these wait for the GPU, or the
+``TRIAL`` steps before a review if late peers are timed too."""
+
+DRIFT = 3.0
+"""A review costs nodes that have drifted apart about so many of a step's waits for many peers."""
 
 DRY_RUN_SECONDS, DRY_RUN_LATENCIES = 0.15, 16
 """A dry run is to take so many seconds, and so many times the latency, for TCP's slow start."""
@@ -73,20 +83,43 @@ ONLY_SPARSE = (
     "is another method."
 )
 
+OWN_BARRIER = (
+    "the script itself waits for all ranks in every step, so nothing helps against late machines"
+)
+
 WORTH_SAYING = 1.1
 """From this speedup on, a job without ``"auto"`` is told of it."""
 
 
+class _Steps(NamedTuple):
+    """What all ranks know of their last steps after a vote.
+
+    Attributes:
+        times: with the wait of the rank that waits least; it is infinite if no round has mixed.
+        part: of the rounds that mix.
+        last_mix: the number of the last of these.
+        mean_wait: seconds in a round, on the rank that waits most.
+        samples: how many of the same steps all ranks have timed.
+    """
+
+    times: RoundTimes
+    part: float
+    last_mix: int
+    mean_wait: float
+    samples: int
+
+
 class AutoTuner:
-    """Lets an engine's timing and wire follow the link; it begins with those of a default job.
+    """Lets an engine's options follow its link and peers; it begins with those of a default job.
 
     After some rounds, and then ever less often, the ranks *review* the choice:
 
     1. They vote on the times of their last steps. If they have the first choice, and some rank
-       hardly waits, no choice can be faster.
+       hardly waits, the link is fast.
     2. Otherwise a ``DryRun`` measures the link alone. What steps wait beyond it, they wait for late
        peers or for the processor, and that is no reason to send less.
-    3. ``follow`` makes the choice. A change needs ``CONFIRMING`` dry runs that all call for one.
+    3. If steps wait at all, a ``LatenessVote`` finds what late peers would cost each choice.
+    4. ``follow`` makes the choice. A change needs ``CONFIRMING`` dry runs that all call for one.
 
     The job sends less at once. It goes back to an earlier choice only after some reviews in a row,
     and every return that it has to undo doubles their number, so it does not flap. All that a
@@ -97,6 +130,8 @@ class AutoTuner:
         asked: what the program has given, or ``"auto"``.
         say: is told each choice and its reason.
         clock: seconds.
+        times_peers: whether late peers count too, as for ``recipe="auto"``; else the link alone.
+        cpu_clock: see ``RoundTimer``.
 
     Attributes:
         chosen: None until the first review.
@@ -109,6 +144,9 @@ class AutoTuner:
         asked: Choice,
         say: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
+        *,
+        times_peers: bool = False,
+        cpu_clock: Callable[[], CpuTimes] = cpu_times,
     ) -> None:
         if method.needs.replicated and asked.wire_dtype == AUTO:  # It has bits of its own.
             asked = asked._replace(wire_dtype=None)
@@ -116,7 +154,8 @@ class AutoTuner:
         self._undelayed = BACKWARD if asked.timing in (AUTO, BACKWARD) else "atc"
         asked = asked._replace(timing=of_method(asked.timing))
         self._choices = possible(asked, method.delayed().timings)
-        self._say, self._clock, self.timer = say, clock, RoundTimer(clock)
+        self._say, self._clock, self.timer = say, clock, RoundTimer(clock, cpu_clock)
+        self.times_peers = times_peers
         self._bucket, self._has_named_sparse = 0, False
         self.chosen: Choice | None = None
 
@@ -126,6 +165,8 @@ class AutoTuner:
         self._rounds_to_review = self._interval = TRIAL
         self._reviews_with_room, self._reviews_needed = 0, PROBES_WITH_ROOM
         self._has_returned, self._last_mix = False, -2
+        self._lateness_vote, self._samples = LatenessVote(), 0
+        self._is_against_lateness = self._present.has_one_peer
         self._forget_times()
 
     def saved_in(self, plain: Mapping[str, Any]) -> Choice | None:
@@ -135,7 +176,10 @@ class AutoTuner:
             return None
         if not isinstance(saved, Mapping):
             raise CheckpointError("the saved choice of timing and wire_dtype is damaged.")
-        found = Choice(of_method(str(saved.get("timing"))), saved.get("wire_dtype"))
+        segments = next(
+            (c.segments for c in self._choices if c.segments == saved.get("segments")), None
+        )
+        found = Choice(of_method(str(saved.get("timing"))), saved.get("wire_dtype"), segments)
         # A saved job may have chosen a width that is no candidate any more.
         wires = [*(WIDTHS if self._quantizes else ()), *(one.wire_dtype for one in self._choices)]
         allowed = found.timing in {one.timing for one in self._choices}
@@ -148,11 +192,15 @@ class AutoTuner:
             yield from round_
             return
         self._rounds_to_review -= 1
-        if self._rounds_to_review < TIMED_STEPS and (device := rounds.ctx.values.device):
+        device = rounds.ctx.values.device
+        is_timed = self._rounds_to_review < (TRIAL if self.times_peers else TIMED_STEPS)
+        if device and is_timed:
             device.synchronize()  # The host is ahead, and would take the GPU's work for a wait.
         self.timer.round_begins(rounds.early)
         yield from round_
         self.timer.round_ends()
+        if is_timed or not device:
+            self._samples += self.timer.keep_sample(number)
         self._count_round(rounds, number)
         if not self._rounds_to_review:
             yield from _polling(rounds, self._review(rounds))
@@ -170,6 +218,7 @@ class AutoTuner:
         method = self._method.delayed() if delays else self._method
         timing = choice.timing if choice.is_delayed else self._undelayed
         rounds.retime(method, timing, choice.wire_dtype)
+        rounds.one_peer = choice.has_one_peer
         rounds.ctx = rounds.ctx.recut(bucket=0 if delays else self._bucket)
 
     # What a rank measures by itself ------------------------------------------------------------
@@ -186,34 +235,51 @@ class AutoTuner:
         self._rounds, self._mixes = self._rounds + 1, self._mixes + mixes
         self._last_mix = number if mixes else self._last_mix
 
-    def _vote_on_steps(
-        self, rounds: RoundRunner
-    ) -> Generator[Subject, None, tuple[RoundTimes, float, int]]:
-        """Return the times of a step, the part of the rounds that mix, and the last of these.
-
-        The wait is that of the rank that waits least, and infinite if no round has mixed.
-        """
+    def _vote_on_steps(self, rounds: RoundRunner) -> Generator[Subject, None, _Steps]:
+        """Return what all ranks know of their last steps."""
         compute, _, hidden = map(median, zip(*[*self.timer.times][-TIMED_STEPS:], strict=True))
         waited = median(self._waits) if self._waits and rounds.ctx.layout.nbytes else math.inf
         mine = compute, -waited, hidden, self._mixes / self._rounds, self._last_mix
-        compute, least, hidden, part, number = yield from _vote(rounds, mine)
-        return RoundTimes(compute, -least, hidden), part, int(number)
+        samples = [*self.timer.samples][-self._samples :] if self._samples else []
+        mean_wait = fmean(one.waited for one in samples) if samples else 0.0
+        votes = yield from _vote(rounds, [*mine, mean_wait, -len(samples)])
+        compute, least, hidden, part, number, mean_wait, fewest = votes
+        step = RoundTimes(compute, -least, hidden)
+        return _Steps(step, part, int(number), mean_wait, int(-fewest))
+
+    def _vote_on_lateness(
+        self, rounds: RoundRunner, steps: _Steps
+    ) -> Generator[Subject, None, Lateness | None]:
+        """Return what late peers cost; without a message if they cannot be the cause of a wait."""
+        first, present = self._choices[0], self._present
+        is_first = (present.timing, present.segments) == (first.timing, first.segments)
+        if not self.times_peers or steps.samples < FEWEST_STEPS:
+            return None
+        if is_first and not _is_long(steps.mean_wait, steps.times.compute):
+            return None
+        vote = self._lateness_vote.run(rounds, self.timer, steps.samples, must_show=is_first)
+        return (yield from vote)
 
     # A review ----------------------------------------------------------------------------------
 
     def _review(self, rounds: RoundRunner) -> Steps:
-        """Measure, change the choice if the link calls for it, and say when to review again."""
-        step, part, number = yield from self._vote_on_steps(rounds)
+        """Measure, change the choice if the times call for it, and say when to review again."""
+        steps = yield from self._vote_on_steps(rounds)
+        step, part = steps.times, steps.part
         if step.waited == math.inf:
             self._plan_next_review(step.compute, 0.0)
             return
         self._forget_times()
-        waits = part * step.waited > max((TOLERANCE - 1) * step.compute, BRIEF)
-        if not waits and self._present == self._choices[0]:
+        late = yield from self._vote_on_lateness(rounds, steps)
+        if _is_long(part * step.waited, step.compute) or self._present != self._choices[0]:
+            wanted, times = yield from self._measure_link(rounds, steps, late)
+        elif late:
+            times = Times(late.compute, 0.0, part, 0.0, 32, nodes=len(rounds.ctx.nodes), late=late)
+            wanted = follow(self._choices, self._present, times)
+        else:
             self._keep(rounds, "steps hardly wait for the link")
             self._plan_next_review(step.compute, 0.0)
             return
-        wanted, times = yield from self._measure_link(rounds, step, part, number)
         if self._is_time_for(wanted):
             yield from rounds.apply_all()
             self._change(rounds, wanted, times)
@@ -223,20 +289,24 @@ class AutoTuner:
             self._has_named_sparse = True
             self._say(ONLY_SPARSE)
         probe = min(times.transfer, _dry_run_seconds(times)) + 12 * times.latency
-        self._plan_next_review(step.compute + part * step.waited, probe)
+        if late and (self._present.has_one_peer or self._present.is_delayed):
+            self._plan_next_review(late.compute, probe + DRIFT * late.many_peers, growth=4)
+        else:
+            self._plan_next_review(step.compute + part * step.waited, probe)
 
     def _measure_link(
-        self, rounds: RoundRunner, step: RoundTimes, part: float, number: int
+        self, rounds: RoundRunner, steps: _Steps, late: Lateness | None
     ) -> Generator[Subject, None, tuple[Choice, Times]]:
         """Return the choice that dry runs of a round call for, and the times that say so."""
         # Of a sharded model, rows that must be sent again wait until their round is applied.
         yield from rounds.apply_all() if rounds.ctx.sharded else _wait_for_messages(rounds)
-        stages = _tunable_stages(rounds, rounds.plan(number))
+        yield from rounds.ctx.late_sends.finish()  # The dry run uses their tags.
+        stages = _tunable_stages(rounds, rounds.plan(steps.last_mix))
         peers = PeerBytes.of(rounds.ctx, stages, in_memory=self._quantizes)
         sent = PeerBytes.of(rounds.ctx, stages, in_memory=False).nbytes
-        mine = _times_of(rounds, step, part, peers.nbytes, sent)
-        nbytes, *largest = yield from _vote(rounds, [peers.nbytes, *mine])
-        times = most = Times(*largest)
+        mine = _times_of(rounds, steps.times, steps.part, peers.nbytes, sent)
+        nbytes, *largest = yield from _vote(rounds, [peers.nbytes, *mine[:-1]])
+        times = most = _with_lateness(Times._make([*largest, None]), late)
         found: list[float] = []
         for _ in range(CONFIRMING):
             fraction = min(
@@ -261,18 +331,19 @@ class AutoTuner:
         returns = self._present not in self._choices[: self._choices.index(wanted)]
         if returns:
             self._reviews_with_room += 1
-            if self._reviews_with_room < self._reviews_needed:
+            is_in_vain = self._lateness_vote.has_barrier and self._is_against_lateness
+            if self._reviews_with_room < self._reviews_needed and not is_in_vain:
                 return False
         elif self._has_returned:
             self._reviews_needed = min(2 * self._reviews_needed, MOST_PROBES_WITH_ROOM)
         self._reviews_with_room, self._has_returned = 0, returns
         return True
 
-    def _plan_next_review(self, step: float, probe: float) -> None:
-        """Let the intervals double from the start, whose steps may be slow, up to a limit."""
+    def _plan_next_review(self, step: float, probe: float, growth: int = 2) -> None:
+        """Let the intervals grow from the start, whose steps may be slow, up to a limit."""
         limit = min(rounds_between_probes(step, probe), MOST_ROUNDS)
         self._rounds_to_review = min(self._interval, limit)
-        self._interval = min(2 * self._interval, MOST_ROUNDS)
+        self._interval = min(growth * self._interval, MOST_ROUNDS)
 
     def _keep(self, rounds: RoundRunner, reason: str) -> None:
         if self.chosen is None:
@@ -281,11 +352,17 @@ class AutoTuner:
 
     def _change(self, rounds: RoundRunner, choice: Choice, times: Times) -> None:
         new, old = (in_words(times.step(one, self._choices[0])) for one in (choice, self._present))
+        reason = f"{_measured(times)}, so a step should take {new} instead of {old}"
+        if self._is_against_lateness and times.late is None:
+            cause = (
+                OWN_BARRIER if self._lateness_vote.has_barrier else "machines are no longer late"
+            )
+            reason = f"{cause}; {_measured(times)}"
+        self._is_against_lateness = times.late is not None
         self._switch(rounds, choice)
         self._say(
-            f"{AUTO} has chosen {self._options(rounds)} from round {rounds.number} on: "
-            f"{_measured(times)}, so a step should take {new} instead of {old}. For a repeatable "
-            f"run, pass these options in place of {AUTO!r}."
+            f"{AUTO} has chosen {self._options(rounds)} from round {rounds.number} on: {reason}. "
+            f"For a repeatable run, pass these options in place of {AUTO!r}."
         )
 
     def _options(self, rounds: RoundRunner) -> str:
@@ -453,6 +530,44 @@ def gain_of_auto(rounds: RoundRunner, step: RoundTimes) -> str:
     )
 
 
+def gain_against_lateness(rounds: RoundRunner, timeline: Timeline) -> str:
+    """Say what ``recipe="auto"`` would gain against these late peers; empty if nothing."""
+    ctx, method = rounds.ctx, rounds.method
+    if rounds.staleness or len(ctx.nodes) != timeline.compute.shape[1] or timeline.has_barrier():
+        return ""
+    if not (method.needs.gossiped and (late := timeline.lateness(method, rounds.state))):
+        return ""
+    present = Choice(rounds.timing, ctx.wire_dtype)
+    if not timeline.shows_wait(late.wait(present, 0.0)):
+        return ""
+    timings = method.timings if method.needs.late else (rounds.timing,)
+    asked = Choice(AUTO, ctx.wire_dtype, AUTO if can_share_peers(method) else None)
+    times = Times(late.compute, 0.0, 1.0, 0.0, 32, nodes=len(ctx.nodes), late=late)
+    best = choose(possible(asked, timings), times)
+    now, then = (times.step(one, present) for one in (present, best))
+    speedup = times.steps(present) * now / (times.steps(best) * then)
+    if speedup < WORTH_SAYING:
+        return ""
+    options = best._replace(timing=BACKWARD) if rounds.backward and not best.is_delayed else best
+    return (
+        f"With {options} a step should take {in_words(then)} instead of {in_words(now)}, and the "
+        f"job should reach the same loss {figure(speedup, 2)} times as fast, unless the script "
+        "itself waits for all ranks in every step. recipe='auto' makes this choice by itself."
+    )
+
+
+def _is_long(wait: float, compute: float) -> bool:
+    return wait > max((TOLERANCE - 1) * compute, BRIEF)
+
+
+def _with_lateness(times: Times, late: Lateness | None) -> Times:
+    """Take the mean computation in place of the latest rank's, which has the lateness in it."""
+    if late is None:
+        return times
+    hidden = times.hidden * min(1.0, late.compute / times.compute)
+    return times._replace(compute=late.compute, hidden=hidden, late=late)
+
+
 def _times_of(rounds: RoundRunner, step: RoundTimes, part: float, nbytes: int, sent: int) -> Times:
     """Return this rank's times, with the longest transfer that fits its wait.
 
@@ -489,10 +604,12 @@ def _tunable_stages(rounds: RoundRunner, plan: Round | None) -> list[Stage]:
 
 def _measured(times: Times) -> str:
     latency = f", after a latency of {in_words(times.latency)}" if times.latency else ""
-    return (
-        f"a step computes for {in_words(times.compute)}, and the link needs "
-        f"{in_words(times.transfer)} for the bytes of a round{latency}"
-    )
+    link = f"the link needs {in_words(times.transfer)} for the bytes of a round{latency}"
+    if times.late is None:
+        return f"a step computes for {in_words(times.compute)}, and {link}"
+    peers = f"late machines add {in_words(times.late.many_peers)} under the default options"
+    causes = f"{peers}, and {link}" if times.transfer else f"and {peers}"
+    return f"a step computes for {in_words(times.compute)} on average, {causes}"
 
 
 def _dry_run_seconds(times: Times) -> float:

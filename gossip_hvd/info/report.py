@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import importlib.metadata
 import importlib.util
 import json
@@ -116,7 +115,8 @@ def settings() -> dict[str, dict[str, Any]]:
 
 def options() -> dict[str, dict[str, Any]]:
     """The method's options, the segments, and how the engine runs; each with its source."""
-    engine = dataclasses.asdict(EngineOptions.take({}))
+    defaults = EngineOptions.take({})
+    engine = {name: getattr(defaults, name) for name in EngineOptions.names()}
     method = method_of(setting("METHOD")).options()
     values = {**method, "segments": "blocks", **engine}
     return {name: {"value": value, "from": _source(name.upper())} for name, value in values.items()}

@@ -3,7 +3,7 @@
 ``plan``, ``bench`` and ``report`` advise from it, ``"auto"`` chooses among its rows of gossip, and
 ``python tools/tables.py`` prints five rows into the manual. Of two rows that reach the same loss
 about equally soon, the earlier is preferred. So fewer bits, which have cost no measurable accuracy,
-come before a delay, which has.
+come before fewer peers and a delay, which have.
 """
 
 from __future__ import annotations
@@ -29,6 +29,10 @@ TOLERANCE = 1.05
 LONG_WAIT = 0.5
 """A step waits long if it waits for more than this part of its computation."""
 
+LATE_WAIT = 0.15
+"""Nodes count as late if they lengthen a step by this part of its computation; below it, neither
+one peer nor a delay could pay for its further steps. Only then are the rows with one peer tried."""
+
 SPARSE_STEPS = {2: 1.0, 4: 1.05, 8: 1.09, 16: 1.22}
 """By number of nodes, the multiple of all-reduce's steps that gives the sparse recipe its loss.
 
@@ -41,6 +45,14 @@ DELAYED_STEPS = {2: 1.0, 4: 1.1}
 On four, its higher loss in the study ``text`` is converted into steps, by the loss that further
 steps gain for the same model in ``machines_text``.
 """
+
+ONE_PEER_STEPS = {2: 1.0, 16: 1.02}
+"""The same for ``segments="one"``, against the default in the study ``stragglers``."""
+
+ONE_PEER_DELAYED_STEPS = {2: 1.0, 4: 1.11, 16: 1.12}
+"""The product of the last two; that study has measured less for both options together."""
+
+ONE_SEGMENT = "one"
 
 LAST_RESORT = (
     "Use larger batches, or recipe='sparse', which sends up to 1,000 times fewer bytes with "
@@ -72,7 +84,7 @@ class Choice:
     steps: Mapping[int, float] = field(default_factory=lambda: {1: 1.0})
     speed: str = ""
 
-    def steps_on(self, nodes: int) -> float:
+    def steps_on(self, nodes: float) -> float:
         """The multiple of all-reduce's steps that gives its loss on so many nodes."""
         return multiple_on(self.steps, nodes)
 
@@ -98,8 +110,13 @@ class Choice:
         return self._resolved[1]
 
     @property
+    def segments(self) -> str | None:
+        """As given; None for the model's own."""
+        return self.arguments.get("segments")
+
+    @property
     def _resolved(self) -> tuple[Method, str | None, str]:
-        options = dict(self.arguments)
+        options = {name: value for name, value in self.arguments.items() if name != "segments"}
         named = take_recipe(options.pop("method", None), options)
         wire, timing = options.pop("wire_dtype", None), options.pop("timing", BACKWARD)
         return method_of(named or "crossover", **options), wire, timing
@@ -115,12 +132,12 @@ CHOICES = (
     ),
     Choice(
         "default",
-        "Backward hides the transfer, or nodes are sometimes late",
+        "Backward hides the transfer",
         {},
         "+0.08 ±0.18 points with 4 nodes, −0.28 ±0.23 with 16, −0.8 ±0.3 with 64 (measured with "
         "blocking timing, on images only)",
         FEW_NODES,
-        speed="a node waits for its peers only",
+        speed="no gain against late machines, since nearly every node is a peer",
     ),
     Choice(
         "accurate",
@@ -152,6 +169,44 @@ CHOICES = (
         {"recipe": "accurate", "bits": 4},
         "+0.03 ±0.10 points with 64 nodes",
         speed="a seventh of the bytes",
+    ),
+    Choice(
+        "one-peer",
+        "Machines are sometimes late",
+        {"segments": ONE_SEGMENT},
+        "the default's, and −0.20 ±0.14 points with 16 nodes",
+        FEW_NODES[2:],
+        steps=ONE_PEER_STEPS,
+        speed="a step waits for one peer",
+    ),
+    Choice(
+        "one-peer-int4",
+        "The same, and backward hides an eighth of one copy",
+        {"segments": ONE_SEGMENT, "wire_dtype": "int4"},
+        "that of one peer, and +0.05 ±0.08 points with 16 nodes for 4 bits (measured with the "
+        "default's segments and delayed timing)",
+        FEW_NODES[2:],
+        steps=ONE_PEER_STEPS,
+        speed="the same, with an eighth of the bytes",
+    ),
+    Choice(
+        "one-peer-delayed",
+        "Machines are often late",
+        {"segments": ONE_SEGMENT, "timing": "delayed"},
+        "the default's, and −0.25 ±0.29 points with 16 nodes",
+        FEW_NODES[2:],
+        steps=ONE_PEER_DELAYED_STEPS,
+        speed="a step waits for one peer, and only if that is a whole step behind",
+    ),
+    Choice(
+        "one-peer-delayed-int4",
+        "The same, and a step hides an eighth of the transfer",
+        {"segments": ONE_SEGMENT, "timing": "delayed", "wire_dtype": "int4"},
+        "that of one delayed peer, and +0.05 ±0.08 points with 16 nodes for 4 bits (measured with "
+        "the default's segments)",
+        FEW_NODES[2:],
+        steps=ONE_PEER_DELAYED_STEPS,
+        speed="the same, with an eighth of the bytes",
     ),
     Choice(
         "delayed",
@@ -243,10 +298,17 @@ def _bits(method: Method) -> int:
     return int(method.options().get("bits") or 32)
 
 
-def suitable(nodes: int, *, equal_gradients: bool = False) -> list[Choice]:
-    """The rows for so many nodes; with ``equal_gradients`` only those that all-reduce."""
+def suitable(nodes: int, *, equal_gradients: bool = False, late: bool = False) -> list[Choice]:
+    """The rows for so many nodes.
+
+    Args:
+        nodes: how many train together.
+        equal_gradients: whether only the rows that all-reduce are wanted.
+        late: whether nodes count as late; see ``LATE_WAIT``.
+    """
     return [
         row
         for row in CHOICES
         if nodes in row.nodes and (row.method.needs.replicated or not equal_gradients)
+        if late or not row.segments
     ]

@@ -189,6 +189,25 @@ def damped(round_: Round, factor: float) -> Round:
     return replace(round_, stages=tuple(stages))
 
 
+def with_one_peer(round_: Round, segments: int) -> Round:
+    """The same round, in which all segments mix with the peers of the first one.
+
+    That is the round of ``segments="one"``, for a model that stays cut into so many segments.
+    """
+
+    def of_first(transfers: tuple[Transfer, ...]) -> tuple[Transfer, ...]:
+        first = [t for t in transfers if t.unit == 0]
+        return tuple(Transfer(t.peer, u, t.weight, t.slot) for u in range(segments) for t in first)
+
+    stages = (
+        replace(s, sends=of_first(s.sends), receives=of_first(s.receives))
+        if (s.grid, s.rule) == ("segments", "mix")
+        else s
+        for s in round_.stages
+    )
+    return replace(round_, stages=tuple(stages))
+
+
 def weighted(round_: Round, shares: tuple[float, ...], me: int) -> Round:
     """The same round for nodes that count unequally: node i with the share π_i.
 

@@ -8,7 +8,7 @@ import horovod.tensorflow as horovod
 import tensorflow as tf
 
 from gossip_hvd.adapter.options import NanPolicy, RecipeName, Timing, WireDtype
-from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Method
 from gossip_hvd.tensorflow.keras import optimizer as adapter
@@ -32,7 +32,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     scale_local_gradients: bool = True,
     *,
     method: str | Method | None = None,
-    segments: Segments = "blocks",
+    segments: Segments = BLOCKS,
     recipe: RecipeName | None = None,
     timing: Timing | None = None,
     wire_dtype: WireDtype | None = None,

@@ -25,7 +25,7 @@ import tensorflow as tf
 from gossip_hvd.adapter.effects import names_given
 from gossip_hvd.adapter.options import NanPolicy, RecipeName, Timing, WireDtype, choose, specified
 from gossip_hvd.adapter.variables import VariablesTraining, Wrapping
-from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.notices import Start
@@ -54,7 +54,7 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
     scale_local_gradients: bool = True,
     *,
     method: str | Method | None = None,
-    segments: Segments = "blocks",
+    segments: Segments = BLOCKS,
     recipe: RecipeName | None = None,
     timing: Timing | None = None,
     wire_dtype: WireDtype | None = None,
@@ -147,7 +147,7 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
         nan_policy=nan_policy,
         seed=seed,
     )
-    chosen, engine, start = choose(method, options)
+    chosen, engine, start = choose(method, options, segments=segments)
     if reason := why_no_tape(chosen, engine.timing):
         raise ConfigError(reason)
     if engine.timing == "auto" and chosen.delayed().reduces_late("awc"):

@@ -11,7 +11,7 @@ import pytest
 import tables
 
 from benchmarks.race.saving import load
-from benchmarks.studies import sparse_scaling
+from benchmarks.studies import sparse_scaling, stragglers
 from gossip_hvd.adapter import options
 from gossip_hvd.adapter.effects import of_rounds
 from gossip_hvd.analysis.costs.advice import among
@@ -23,13 +23,24 @@ from gossip_hvd.engine.choice import GOSSIP, Times, after_first_gradient, choose
 from gossip_hvd.engine.chunks import NARROW
 from gossip_hvd.engine.state import checked, plain_state
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.methods import METHODS, GossipPGA, RoundedAllReduce, Schedule, Sparse, method_of
+from gossip_hvd.methods import (
+    METHODS,
+    Crossover,
+    GossipPGA,
+    RoundedAllReduce,
+    Schedule,
+    Sparse,
+    method_of,
+)
 from gossip_hvd.methods.choices import (
     CHOICES,
     DELAYED_STEPS,
     NODE_LOSS,
+    ONE_PEER_DELAYED_STEPS,
+    ONE_PEER_STEPS,
     SPARSE_STEPS,
     Choice,
+    multiple_on,
     suitable,
 )
 from gossip_hvd.methods.plan import TIMINGS, of_method
@@ -69,9 +80,9 @@ def test_a_table_is_written_between_its_markers_only() -> None:
 
 @pytest.mark.parametrize("row", CHOICES, ids=lambda row: row.name)
 def test_what_a_row_says_to_type_is_what_is_predicted(row: Choice) -> None:
-    method, chosen = in_pytorch(**row.arguments)
+    method, chosen = in_pytorch(**{k: v for k, v in row.arguments.items() if k != "segments"})
     assert (method, chosen.wire_dtype) == (row.method, row.wire_dtype)
-    assert not list(of_rounds(method, chosen, "blocks", ["float32"]))
+    assert not list(of_rounds(method, chosen, row.segments or "blocks", ["float32"]))
 
 
 @pytest.mark.parametrize("transfer", [0.3, 2.0, 3.5, 7.0, 11.0])
@@ -82,7 +93,7 @@ def test_auto_and_plan_choose_the_same_row_of_gossip(transfer: float, backward: 
     planned = among([one for one in rows if one[0].method.name == "crossover"], 2).choice
     hidden = after_first_gradient(1.0) * backward
     measured = Times(1.0, transfer, 1.0, 25e6 / 4, 32, hidden=hidden)
-    assert choose(GOSSIP, measured) == (of_method(planned.timing), planned.wire_dtype)
+    assert choose(GOSSIP, measured) == (of_method(planned.timing), planned.wire_dtype, None)
 
 
 @pytest.mark.release
@@ -197,6 +208,48 @@ def test_the_steps_of_delayed_gossip_follow_from_its_loss_on_text() -> None:
     study, rule = sparse_scaling.SCALING_TEXT, sparse_scaling.SPARSE
     gain = study._mean(scaling, rule, 4) - study._mean(scaling, rule, 4, 1.2)
     assert DELAYED_STEPS[4] == round(1.2 ** (behind / gain), 1)
+
+
+def test_the_steps_of_one_peer_are_the_measured_ones() -> None:
+    found = load("studies/stragglers")
+    one, delayed, both = (
+        stragglers.STRAGGLERS.steps_needed(name, found)
+        for name in (stragglers.ONE_PEER, stragglers.DELAYED, stragglers.BOTH)
+    )
+    assert ONE_PEER_STEPS[16] == round(one, 2)
+    assert delayed <= multiple_on(DELAYED_STEPS, 16) + 0.005
+    assert both <= ONE_PEER_DELAYED_STEPS[16]
+    for nodes, steps in ONE_PEER_DELAYED_STEPS.items():
+        product = multiple_on(ONE_PEER_STEPS, nodes) * multiple_on(DELAYED_STEPS, nodes)
+        assert steps == round(product, 2)
+
+
+@pytest.mark.parametrize(
+    ("nodes", "calculated"), [(16, [2.29, 2.20, 1.64, 1.31]), (128, [3.47, 3.13, 1.87, 1.45])]
+)
+def test_plans_stragglers_cost_what_the_pattern_of_waits_allows(nodes, calculated) -> None:
+    """One step in 20 takes four times as long; the figures come from draws of all nodes' peers."""
+    job, free = Job.of(nodes, 1, 1 << 12, 1.0, 18, late=(0.05, 3.0)), Speeds(1e12, 0.0, 1e12, 0.0)
+    one, shift = job.in_one_segment(), Crossover("shift")
+    found = [
+        predict(method_of("allreduce"), job, free),
+        predict(shift, job, free),
+        predict(shift, one, free),
+        predict(shift, one, free, "delayed"),
+    ]
+    assert [step.late / 1.15 for step in found] == pytest.approx(calculated, rel=0.04)
+
+
+def test_plan_advises_one_peer_against_stragglers_only(capsys, monkeypatch) -> None:
+    monkeypatch.setenv("COLUMNS", "1000")
+    asked = (
+        "plan --nodes 16 --model-mb 1 --compute-ms 300 --segments 8 --method none --framework keras"
+    )
+    assert main(f"{asked} --late 0.05,900ms --all".split()) == 0
+    text = capsys.readouterr().out
+    assert "such a script: segments='one', timing='delayed' (the row with *)" in text
+    assert "crossover, one peer" in next(line for line in text.splitlines() if "delayed *" in line)
+    assert not any(row.segments for row in suitable(16))
 
 
 def test_the_overhead_of_a_step_is_what_a_hidden_link_leaves() -> None:

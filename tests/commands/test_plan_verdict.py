@@ -83,6 +83,7 @@ def test_run_makes_the_predicted_method_of_the_flags(row):
     parser = argparse.ArgumentParser()
     run.add_arguments(parser)
     options = run._options(parser.parse_args(shlex.split(" ".join(flags_of(row)))))
+    assert options.pop("segments", None) == row.segments
     method, chosen = choose(options.pop("method", None), options, lambda _: "")[:2]
     expected = Sparse(compression_ratio="auto") if row.name == "sparse" else row.method
     assert (method_of(method), chosen.wire_dtype) == (expected, row.wire_dtype)

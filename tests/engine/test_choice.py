@@ -30,12 +30,12 @@ BOTH = Choice("auto", "auto")
 )
 def test_the_smallest_change_that_hides_the_exchange_is_chosen(asked, exchange, values, expected):
     times = Times(1.0, exchange, 1.0, values, 32)
-    assert choose(possible(asked, ("atc", "awc")), times) == expected
+    assert choose(possible(asked, ("atc", "awc")), times) == Choice(*expected)
 
 
 def test_a_small_model_on_a_fast_link_keeps_its_width():
     times = Times(0.002, 0.005, 1.0, 1e4, 32)
-    assert choose(possible(Choice("atc", "auto"), ("atc",)), times) == ("atc", None)
+    assert choose(possible(Choice("atc", "auto"), ("atc",)), times) == Choice("atc", None)
 
 
 def test_only_timings_of_the_method_are_possible():
@@ -44,12 +44,12 @@ def test_only_timings_of_the_method_are_possible():
 
 def test_a_delay_must_pay_for_its_further_steps():
     choices, times = possible(Choice("auto", None), ("atc", "awc")), Times(1.0, 0.12, 1.0, 1e6, 32)
-    assert choose(choices, times._replace(nodes=2)) == ("awc", None)
-    assert choose(choices, times._replace(nodes=4)) == ("atc", None)
+    assert choose(choices, times._replace(nodes=2)) == Choice("awc", None)
+    assert choose(choices, times._replace(nodes=4)) == Choice("atc", None)
 
 
 def test_a_job_that_once_chose_six_bits_keeps_them():
     tuner, fixed = (AutoTuner(Crossover(), one, print) for one in (BOTH, Choice("auto", None)))
     for timing in ("atc", "backward"):
         saved = {"chosen": {"timing": timing, "wire_dtype": "int6"}}
-        assert (tuner.saved_in(saved), fixed.saved_in(saved)) == (("atc", "int6"), None)
+        assert (tuner.saved_in(saved), fixed.saved_in(saved)) == (Choice("atc", "int6"), None)

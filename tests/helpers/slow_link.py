@@ -1,12 +1,13 @@
-"""Lets real ranks measure a slow link without waiting for one."""
+"""Lets real ranks measure a slow link or late peers without waiting for one."""
 
 from __future__ import annotations
 
 from contextlib import contextmanager
 from unittest import mock
 
+from benchmarks.delays import delays
 from gossip_hvd.engine.dry_run import DryRun
-from gossip_hvd.engine.round_timer import RoundTimer, RoundTimes
+from gossip_hvd.engine.round_timer import RoundTimer, RoundTimes, StepSample
 from gossip_hvd.job import session
 
 
@@ -31,4 +32,20 @@ def slow_link(compute: float, transfer: float):
         mock.patch.object(DryRun, "seconds", run_slowly),
         mock.patch.object(session.current().notices, "tells", told.append),
     ):
+        yield told
+
+
+@contextmanager
+def late_machines(pattern: str):
+    """On a fast link, steps of a second have these delays; yields what rank 0 is told."""
+    current = session.current()
+    multiples = delays(pattern, 100, len(current.cluster.nodes), seed=1)
+    multiples = multiples if pattern == "slow" else multiples**2  # Few nodes need long delays.
+
+    def keep_delayed(timer, number):
+        compute, slowest = multiples[number, current.node], multiples[number].max()
+        timer.samples.append(StepSample(number, 0.0, compute, slowest - compute, 0.0))
+        return True
+
+    with slow_link(1.0, 1e-4) as told, mock.patch.object(RoundTimer, "keep_sample", keep_delayed):
         yield told

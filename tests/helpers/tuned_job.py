@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import numpy as np
 from virtual_steps import FORWARD, UnchangedValues
 
@@ -9,6 +11,7 @@ from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.engine.choice import Choice
 from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.processor import CpuTimes
 from gossip_hvd.engine.round_timer import RoundTimer
 from gossip_hvd.engine.tuner import AutoTuner
 from gossip_hvd.methods import method_of
@@ -19,6 +22,7 @@ from gossip_hvd.transport.simulated import Switchboard
 from gossip_hvd.transport.virtual_network import VirtualNetwork
 
 BOTH = Choice("auto", "auto")
+RECIPE = Choice("auto", "auto", "auto")
 TENSORS, VALUES = 4, 2048
 LAYOUT = Layout.blocks([Field(f"p{i}", "float32", VALUES, 4, f"b{i}") for i in range(TENSORS)])
 POLL_INTERVAL = 0.01
@@ -31,9 +35,13 @@ class TunedJob:
         transfer: seconds in which the link carries one float32 copy of the model.
         asked: the options; without ``"auto"`` in them the engines have no tuner.
         overlaps: whether gradients are reported during backward.
+        times_peers: whether late peers count, as they always do with ``RECIPE``.
+        polling_thread: whether a step may leave its sends to a late receiver behind.
 
     Attributes:
         pause: given rank and step, returns the seconds by which that step begins late.
+        multiples: of ``compute`` that each node needs in each step, shape (steps, nodes); or None.
+        has_barrier: whether the program waits for all ranks after every step.
         said: the lines of rank 0.
         ends: when each step of rank 0 has ended.
     """
@@ -49,11 +57,15 @@ class TunedJob:
         method="crossover",
         overlaps=True,
         staleness=0,
+        times_peers=False,
+        poll_interval=POLL_INTERVAL,
+        polling_thread=False,
     ):
         if isinstance(cluster, int):
             cluster = Cluster.grouped(cluster, 1)
         self.compute, self.overlaps, self.pause = compute, overlaps, lambda rank, step: 0.0
-        self.said, self.ends = [], []
+        self.said, self.ends, self.multiples, self.has_barrier = [], [], None, False
+        self._poll_interval, self._finished = poll_interval, Counter()
         self.network = VirtualNetwork(cluster.nodes, LAYOUT.nbytes / transfer, round_trip)
         self.simulation = Simulation(cluster, method := method_of(method), LAYOUT)
         self.simulation.fill(np.random.default_rng(0).normal(size=self.simulation.nodes().shape))
@@ -68,13 +80,15 @@ class TunedJob:
             ctx.asking.clock = ctx.sending.clock = clock
             ctx.sending.use_estimator_of(ctx.asking)
             say = len if rank else self.said.append
-            tuner = AutoTuner(method, asked, say, clock) if "auto" in asked else None
+            how = {"times_peers": times_peers or asked == RECIPE, "cpu_clock": CpuTimes}
+            tuner = AutoTuner(method, asked, say, clock, **how) if "auto" in asked else None
             ctx = ctx if tuner else ctx.recut(wire_dtype=asked.wire_dtype)
             self.engines[rank] = Engine(
                 ctx, method, timing=asked.timing, staleness=staleness, tuner=tuner
             )
+            self.engines[rank].rounds.progress.continuous = polling_thread
             if not tuner:
-                self.engines[rank]._timer = RoundTimer(clock)
+                self.engines[rank]._timer = RoundTimer(clock, CpuTimes)
 
     def set_transfer(self, seconds):
         self.network.bandwidth = LAYOUT.nbytes / seconds
@@ -86,6 +100,11 @@ class TunedJob:
             ("backward" if one.backward else plain_name(one.timing), one.ctx.wire_dtype)
             for one in self.engines
         }
+        return found
+
+    @property
+    def has_one_peer(self):
+        (found,) = {one.rounds.one_peer for one in self.engines}
         return found
 
     @property
@@ -107,7 +126,7 @@ class TunedJob:
         while running := [one for one in running if next(one, "over") != "over"]:
             for engine in self.engines:  # as their threads would
                 engine.poll()
-            self.network.advance(POLL_INTERVAL)
+            self.network.advance(self._poll_interval)
             assert self.network.now < limit, "it has stalled"
         return self
 
@@ -115,8 +134,11 @@ class TunedJob:
         network, source = self.network, UnchangedValues(engine)
         for _ in range(steps):
             begin = network.now + self.pause(engine.rank, engine.reductions)
+            step, compute = engine.reductions, self.compute
+            if self.multiples is not None:
+                compute *= self.multiples[step, engine.ctx.node]
             for done in range(1, TENSORS + 1):
-                until = begin + self.compute * (FORWARD + (1 - FORWARD) * done / TENSORS)
+                until = begin + compute * (FORWARD + (1 - FORWARD) * done / TENSORS)
                 while network.now < until - 1e-9:
                     yield
                 if self.overlaps:
@@ -125,5 +147,8 @@ class TunedJob:
             yield from engine.reduced() or ()
             engine.before_step()
             yield from engine.after_step()
+            self._finished[step] += 1
+            while self.has_barrier and self._finished[step] < len(self.engines):
+                yield
             if not engine.rank:
                 self.ends.append(network.now)

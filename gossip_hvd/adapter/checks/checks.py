@@ -12,6 +12,7 @@ from typing import Any
 from gossip_hvd.adapter.checks import replicas
 from gossip_hvd.adapter.checks.data_skew import DataSkew
 from gossip_hvd.adapter.checks.hyperparameters import Hyperparameters, Reading
+from gossip_hvd.adapter.checks.late_machines import LateMachines, plain_samples
 from gossip_hvd.adapter.checks.link_wait import LinkWait
 from gossip_hvd.adapter.checks.overlap import Overlap
 from gossip_hvd.adapter.checks.rare_rows import RareRows
@@ -23,6 +24,7 @@ from gossip_hvd.adapter.checks.slow_machines import SlowMachines
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.advice import either
 from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.lateness import Timeline
 from gossip_hvd.engine.round_timer import RoundTimes
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.context import Session
@@ -85,6 +87,7 @@ class Checks:
             lambda: current.round_trip,
             partial(self._reports.warn, "script barrier"),
         )
+        self._late_machines = LateMachines(self._gain_against_lateness, current.notices.tells)
         model.warn = self.warn
         self._reports.listen(number, self)
 
@@ -100,11 +103,16 @@ class Checks:
         model = self._model()
         least_wait = model.engine.least_wait if model else None
         content["script_calls"] = self._recent_steps.report()
+        content["steps"] = plain_samples(model.engine.step_samples) if model else None
         self._reports.send([0], self._number, "speed", least_wait=least_wait, **content)
 
     def _gain_of_auto(self, times: RoundTimes) -> str:
         model = self._model()
         return model.engine.gain_of_auto(times) if model and self._on else ""
+
+    def _gain_against_lateness(self, timeline: Timeline) -> str:
+        model = self._model()
+        return model.engine.gain_against_lateness(timeline) if model and self._on else ""
 
     def __enter__(self) -> None:
         """Begin to read."""
@@ -225,8 +233,11 @@ class Checks:
                 self._send(range(1, self._reports.size), "differs")
         elif message["kind"] == "speed" and self._speeds is not None:
             self._speeds.hear(message)
-            self._script_barrier.hear(message, self._session.sample_weight.nodes)
-            self._link_wait.hear(message, self._session.sample_weight.nodes)
+            nodes = self._session.sample_weight.nodes
+            self._script_barrier.hear(message, nodes)
+            self._link_wait.hear(message, nodes)
+            if usual_compute := self._late_machines.hear(message, nodes):
+                self._speeds.warn_of_slower_machine(usual_compute)
         elif message["era"] != self._era:
             return
         elif message["kind"] == "probe":

@@ -119,6 +119,16 @@ def _advice_on_bytes(method: Method) -> str:
     return f" Or let compression_ratio='auto' follow the link, up to {STRONGEST}."
 
 
+def _shares_of(machines: Sequence[MachineSpeed]) -> list[int]:
+    """Return each machine's samples in a step, or its ranks if some batch size is not known."""
+    is_known = all(one.samples is not None for one in machines)
+    return [max(1, one.samples or 0) if is_known else one.ranks for one in machines]
+
+
+def _names_of(machines: Sequence[MachineSpeed]) -> list[str]:
+    return [f"machine {i} ({one.host})" for i, one in enumerate(machines)]
+
+
 class SlowMachines:
     """One model's measurement of speeds on this rank; rank 0 keeps ``Session.speeds`` up to date.
 
@@ -212,8 +222,7 @@ class SlowMachines:
         whole = [[self._heard[rank].get("whole_seconds", 0) for rank in node] for node in nodes]
         waiting = [min(self._heard[rank]["waiting"] for rank in node) for node in nodes]
         self._heard.clear()
-        is_known = all(one.samples is not None for one in current.speeds)
-        shares = [max(1, one.samples or 0) if is_known else one.ranks for one in current.speeds]
+        shares = _shares_of(current.speeds)
         speeds = [n / one.compute_seconds for n, one in zip(shares, current.speeds, strict=True)]
         imbalance = Imbalance(shares, speeds)
         slowest, before = current.speeds[imbalance.slowest], self._suspect
@@ -221,7 +230,7 @@ class SlowMachines:
         is_slower = is_cause and imbalance.is_slower_than_alone
         self._suspect = nodes[imbalance.slowest] if is_slower else ()
         if is_slower and self._suspect == before:  # in two windows in a row
-            names = [f"machine {i} ({one.host})" for i, one in enumerate(current.speeds)]
+            names = _names_of(current.speeds)
             if remedy := self._remedy(imbalance, names):
                 self._warn("slow machine", f"{imbalance.verdict(names)} {remedy}")
         if len(nodes) == 1:
@@ -231,6 +240,21 @@ class SlowMachines:
         self._judge_link(slowest, gain, waiting[imbalance.slowest], nbytes, arithmetic)
         if alone and not (is_slower or self._link_is_suspect):
             self._judge_division(alone, slowest.compute_seconds, waiting[imbalance.slowest])
+
+    def warn_of_slower_machine(self, compute: Sequence[float]) -> None:
+        """On rank 0: name the machine whose usual step computes longest, given each one's."""
+        machines = self._session.speeds
+        if len(machines) != len(compute):  # Machines have come or gone.
+            return
+        shares = _shares_of(machines)
+        speeds = [share / seconds for share, seconds in zip(shares, compute, strict=True)]
+        imbalance, names = Imbalance(shares, speeds), _names_of(machines)
+        if remedy := self._remedy(imbalance, names):
+            self._warn(
+                "slow machine",
+                f"{names[imbalance.slowest]} is always slower than the others, which neither fewer "
+                f"peers nor delayed timing can hide: {imbalance.verdict(names)} {remedy}",
+            )
 
     def _judge_division(self, alone: float, divided: float, waiting: float) -> None:
         """Warn if a divided step, with its share of waiting, is hardly shorter than a whole one."""

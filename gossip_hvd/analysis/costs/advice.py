@@ -86,7 +86,7 @@ def recommend(
         >>> recommend(job, Speeds.of_link(200e6), equal_gradients=True).arguments
         "recipe='accurate'"
     """
-    rows = suitable(job.nodes, equal_gradients=equal_gradients)
+    rows = suitable(job.nodes, equal_gradients=equal_gradients, late=job.has_late_nodes)
     return best_of(rows, job, speeds, backward=backward)
 
 
@@ -95,7 +95,8 @@ def best_of(rows: Sequence[Choice], job: Job, speeds: Speeds, *, backward: bool)
     predicted = []
     for row in rows:
         timing = row.timing if backward else of_method(row.timing)
-        predicted.append((row, Study(row.method, job).predict(speeds, timing, row.wire_dtype)))
+        study = Study(row.method, job.in_one_segment() if row.segments else job)
+        predicted.append((row, study.predict(speeds, timing, row.wire_dtype)))
     return among(predicted, job.nodes)
 
 

@@ -7,6 +7,7 @@ from functools import cached_property, lru_cache
 
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.methods.choices import LATE_WAIT
 
 NODES, RANKS = 100_000, 1024
 """The most nodes, and ranks of a node, that commands and files may name."""
@@ -72,6 +73,16 @@ class Job:
     def among(self, nodes: int) -> Job:
         """The same job with another number of nodes."""
         return replace(self, nodes=nodes)
+
+    @property
+    def has_late_nodes(self) -> bool:
+        """Whether a barrier would wait so long for them that fewer peers may pay."""
+        chance, delay = self.late
+        return delay * (1 - (1 - chance) ** self.nodes) > LATE_WAIT * self.compute
+
+    def in_one_segment(self) -> Job:
+        """The same job with ``segments="one"``."""
+        return replace(self, layout=Layout.equal(self.layout.fields, 1))
 
     @property
     def local(self) -> int:

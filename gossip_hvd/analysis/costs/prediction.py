@@ -29,7 +29,7 @@ from gossip_hvd.analysis.costs.speeds import (
 from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.engine.choice import after_first_gradient, exposed, pipelined
 from gossip_hvd.engine.chunks import largest_chunk
-from gossip_hvd.engine.pace import Beat, Times, pace
+from gossip_hvd.engine.pace import Beat, Times, pace, sources_of
 from gossip_hvd.errors import unknown
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import BACKWARD, TIMINGS, Round, of_method
@@ -195,31 +195,19 @@ class Study:
         """Mean seconds of a step if nodes are late as the job says."""
         asked = tuple(beats)  # Several wire dtypes may have the same times.
         if asked not in self._known:
-            meetings = self._meetings
-            met = [
-                replace(beat, peers=sources if beat.hidden else sources | destinations)
-                for beat, (sources, destinations) in zip(
-                    itertools.cycle(beats), meetings, strict=False
-                )
-            ]
+            rounds = zip(itertools.cycle(beats), self._sources, strict=False)
+            met = [replace(beat, peers=sources) for beat, sources in rounds]
             delays = _delays(len(met), min(self.job.nodes, DRAWS), *self.job.late)
             self._known[asked] = pace(met, self.job.compute, delays)
         return self._known[asked]
 
     @cached_property
-    def _meetings(self) -> list[tuple[frozenset[int], frozenset[int]]]:
-        """The nodes from which node 0 receives, and to which it sends; empty for an exact mean."""
+    def _sources(self) -> list[frozenset[int]]:
+        """In each round, the nodes from which node 0 receives; empty for an exact mean."""
         count = len(self._plans) * 2 * math.ceil(STEPS / 2 / len(self._plans))
         nodes = min(self.job.nodes, DRAWS)
         course = course_of(self.method, nodes, self._course.segments)
-        stages = [() if p.blocking else p.stages for _, p in course.first(count)]
-        return [
-            (
-                frozenset(t.peer for stage in some for t in stage.receives),
-                frozenset(t.peer for stage in some for t in stage.sends),
-            )
-            for some in stages
-        ]
+        return [sources_of(plan) for _, plan in course.first(count)]
 
 
 def predict(

@@ -152,7 +152,7 @@ class Situation:
         return replace(self, flat=fewer, unequal=others, only=self.best.row.name)
 
     def _recommend(self, job: Job) -> Advice:
-        rows = suitable(job.nodes, equal_gradients=self.equal_gradients)
+        rows = suitable(job.nodes, equal_gradients=self.equal_gradients, late=job.has_late_nodes)
         rows = [row for row in rows if self.only in (None, row.name)]
         return best_of(rows, job, self.speeds, backward=True)
 

@@ -14,7 +14,7 @@ from gossip_hvd.adapter.effects import names_given
 from gossip_hvd.adapter.options import NanPolicy, RecipeName, Timing, WireDtype, choose, specified
 from gossip_hvd.adapter.variables import Wrapping
 from gossip_hvd.adapter.variables_front import training_of
-from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
@@ -54,7 +54,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     scale_local_gradients: bool = True,
     *,
     method: str | Method | None = None,
-    segments: Segments = "blocks",
+    segments: Segments = BLOCKS,
     recipe: RecipeName | None = None,
     timing: Timing | None = None,
     wire_dtype: WireDtype | None = None,
@@ -165,7 +165,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
         nan_policy=nan_policy,
         seed=seed,
     )
-    chosen, engine, start = choose(method, options)
+    chosen, engine, start = choose(method, options, segments=segments)
     chosen = fitted(chosen, optimizer)
     # The optimizer takes them on, and joins those of the other ranks.
     if name is not None:

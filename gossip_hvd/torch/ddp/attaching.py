@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from gossip_hvd.adapter.options import choose, for_same_batch, recipe_from_environment, specified
 from gossip_hvd.adapter.registry import collect_dropped_models, everywhere, running
 from gossip_hvd.adapter.speeds import is_under_run, wants_same_batch
-from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import screen, session
 from gossip_hvd.job.agreement import gather_values
@@ -56,7 +56,7 @@ def attach(
     on_node_loss: str | None = None,
     backward_passes_per_step: int = 1,
     method: str | Method | None = None,
-    segments: Segments = "blocks",
+    segments: Segments = BLOCKS,
     weight_copies: str | Iterable[str] | None = None,
     same_batch: bool | None = None,
     **options: Any,

@@ -18,7 +18,7 @@ from gossip_hvd.adapter.options import (
     require_reducible,
     specified,
 )
-from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.core.hooks.compiler import keep_compiler_out
@@ -43,7 +43,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     process_set: Any = None,
     *,
     method: str | Method | None = None,
-    segments: Segments = "blocks",
+    segments: Segments = BLOCKS,
     weight_copies: str | Iterable[str] | None = None,
     find_unused_parameters: bool = False,
     recipe: RecipeName | None = None,

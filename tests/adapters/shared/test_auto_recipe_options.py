@@ -6,6 +6,7 @@ import pytest
 
 from gossip_hvd.adapter.effects import of_rounds
 from gossip_hvd.adapter.options import NOTHING_TO_CHOOSE, choose
+from gossip_hvd.buffer.blocks import BLOCKS
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS
 
@@ -59,3 +60,21 @@ def test_the_environment_may_name_a_method_beside_auto_only(monkeypatch):
     monkeypatch.setenv("GOSSIP_HVD_RECIPE", "atuo")
     with pytest.raises(ConfigError, match="did you mean 'auto'"):
         resolved()
+
+
+@pytest.mark.parametrize(
+    ("method", "options", "segments", "is_open"),
+    [
+        (None, {"recipe": "auto"}, BLOCKS, True),
+        (None, {"recipe": "auto", "timing": "blocking", "wire_dtype": "int8"}, BLOCKS, True),
+        (None, {"recipe": "auto"}, "blocks", False),
+        (None, {"recipe": "auto"}, 4, False),
+        (None, {"timing": "auto", "wire_dtype": "auto"}, BLOCKS, False),
+        ("gossip", {"recipe": "auto"}, BLOCKS, False),
+        ("allreduce", {"recipe": "auto"}, BLOCKS, False),
+    ],
+)
+def test_only_the_recipe_may_change_segments_that_were_not_given(
+    method, options, segments, is_open
+):
+    assert choose(method, dict(options), segments=segments)[1].auto_segments == is_open

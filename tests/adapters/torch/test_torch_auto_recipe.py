@@ -10,11 +10,12 @@ import torch
 from paced import paced
 from rank import Rank
 from ranks import Job, on_ranks
-from slow_link import slow_link
+from slow_link import late_machines, slow_link
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.advice import advise_for_attach
 from gossip_hvd.engine.tuner import TRIAL
+from gossip_hvd.job.reports import Reports
 from gossip_hvd.torch import ddp
 
 pytestmark = pytest.mark.large_model
@@ -72,3 +73,42 @@ def test_a_job_without_auto_says_once_what_it_would_gain(me: Rank) -> None:
     lines = [line for line in told if "recipe='auto'" in line]
     assert len(lines) == (me.rank == 0)
     assert all("waits for its link for 33% of its time" in line for line in lines)
+
+
+@on_ranks([Job(4)])
+def test_each_way_in_takes_one_peer_against_late_machines_unless_segments_are_given(me: Rank):
+    with late_machines("jitter") as told:
+        trained(me, recipe="auto")
+        trained(me, ddp.attach, recipe="auto")
+        trained(me, recipe="auto", segments="blocks")
+        trained(me, timing="auto", wire_dtype="auto")
+    advise_for_attach(False)
+    chosen = [line.partition(" from round 8")[0] for line in told if "has chosen" in line]
+    one_peer = "auto has chosen segments='one', timing='delayed'"
+    assert chosen == [one_peer, one_peer, "auto has chosen timing='delayed'"]
+
+
+@on_ranks([Job(4)])
+def test_a_job_without_auto_says_once_what_would_pay_against_late_machines(me: Rank) -> None:
+    with late_machines("jitter") as told, paced(1.0, 1.0) as pass_step:
+        trained(me, steps=42, each_step=lambda: (pass_step(), me.settle()))
+    lines = [line for line in told if "now and then late" in line]
+    assert len(lines) == (me.rank == 0)
+    assert all("With segments='one', timing='delayed' a step should take" in one for one in lines)
+
+
+@on_ranks([Job(4)])
+def test_auto_names_a_machine_that_is_always_slower_and_changes_nothing(me: Rank) -> None:
+    with (
+        late_machines("slow") as told,
+        paced(1.0, 1.0) as pass_step,
+        mock.patch.object(Reports, "warn") as warn,
+    ):
+        trained(me, steps=24, each_step=lambda: (pass_step(), me.settle()), recipe="auto")
+    assert not [line for line in told if "has chosen" in line]
+    warnings = [call.args[1] for call in warn.call_args_list if call.args[0] == "slow machine"]
+    assert bool(warnings) == (me.rank == 0)
+    for text in warnings:
+        assert text.startswith("machine 1 (")
+        assert "computes 1.5 times as long" in text
+        assert "hvd.BalancedDataLoader" in text

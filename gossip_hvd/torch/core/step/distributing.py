@@ -43,7 +43,7 @@ def distribute(
     advise_for_attach(reduction.as_ddp)
     stop_watching()
     blocks = partial(why_unpredicted, type(optimizer), options.get("timing"))
-    chosen, engine, start = choose(method, options, blocks)
+    chosen, engine, start = choose(method, options, blocks, segments)
     _refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))
     _refuse_ascent(optimizer, chosen)
     if type(optimizer).__name__ != "SGD":

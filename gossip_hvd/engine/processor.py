@@ -1,0 +1,50 @@
+"""Says on which cores this rank runs, and how long it has used them and has waited for them."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+from zlib import crc32
+
+
+class Processor(NamedTuple):
+    """The cores on which a rank may run; ranks that share them have the same ``name``."""
+
+    name: int
+    cores: int
+
+
+class CpuTimes(NamedTuple):
+    """Seconds since the process has started.
+
+    Attributes:
+        used: by all its threads.
+        queued: in which its main thread has waited for a core; 0 where the kernel does not say.
+    """
+
+    used: float = 0.0
+    queued: float = 0.0
+
+
+@cache
+def this_processor() -> Processor:
+    """Return this rank's cores."""
+    boot_id = Path("/proc/sys/kernel/random/boot_id")  # Containers of one machine share it.
+    machine = boot_id.read_text() if os.access(boot_id, os.R_OK) else socket.gethostname()
+    has_affinity = hasattr(os, "sched_getaffinity")
+    cores = sorted(os.sched_getaffinity(0) if has_affinity else range(os.cpu_count() or 1))
+    return Processor(crc32(f"{machine} {cores}".encode()), len(cores))
+
+
+def cpu_times() -> CpuTimes:
+    """Return this process's times."""
+    try:
+        with open("/proc/self/schedstat", "rb", buffering=0) as file:
+            nanoseconds = int(file.read(128).split()[1])
+    except (OSError, IndexError, ValueError):
+        nanoseconds = 0
+    return CpuTimes(time.process_time(), 1e-9 * nanoseconds)
