@@ -7,7 +7,7 @@ polling thread completes. The receiver gets the same bytes as without this.
 
 One stage at a time is detached, so the copies take at most the memory of one round's messages. A
 step that meets a second late receiver waits for one of the two. That makes steps with random delays
-less than 2 % longer than unlimited copies would.
+up to 2 % longer than unlimited copies would.
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ VALUES = {
 }
 
 
-@pytest.mark.extended(except_rows="in place|backward int8|delayed$")
+@pytest.mark.extended(except_rows=r"in place|backward int8|delayed\]")
 @pytest.mark.parametrize("name", VALUES)
 def test_late_receivers_get_the_same_bits_and_bytes(name):
     job = replace(LateJob(nodes=5, segments=2, segment_bytes=256, steps=6), **VALUES[name])
