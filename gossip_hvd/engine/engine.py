@@ -29,6 +29,7 @@ from gossip_hvd.engine.choice import Choice
 from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.engine.edits import Edits
+from gossip_hvd.engine.gains import gain_against_lateness, gain_of_auto
 from gossip_hvd.engine.lateness import RankSamples, Timeline
 from gossip_hvd.engine.lead import Lead
 from gossip_hvd.engine.membership import FixedNodes
@@ -39,7 +40,7 @@ from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.round_timer import RoundTimer, RoundTimes
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.scheduler import ROUNDS, Action, Scheduler
-from gossip_hvd.engine.tuner import AutoTuner, gain_against_lateness, gain_of_auto
+from gossip_hvd.engine.tuner import AutoTuner
 from gossip_hvd.engine.weight_changes import WeightChanges
 from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import BLOCKING, GRADIENTS, WEIGHTS, Round

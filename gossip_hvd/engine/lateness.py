@@ -42,8 +42,9 @@ SIGNIFICANT = 4.0
 SLOWER = 1.2
 """A node is named as always slower if its usual step takes so many times as long as the others'."""
 
-FULL_LOAD = 0.9
-"""Cores are the limit if the ranks that share them need this part of their time."""
+QUEUED = 0.5
+"""Cores are the limit if the ranks that share them wait for one for this part of a step's
+computation, or need more processor time than the cores have in it."""
 
 REPLAYED_STEPS, REPLAYED_NODES = 128, 256
 """The length of a replay, and its nodes over all trials."""
@@ -70,7 +71,7 @@ class Timeline:
         began: when a step began, by a clock of that node's own.
         compute: from then until its round was due.
         waited: in that round.
-        is_cpu_bound: whether some ranks need all the time of the cores that they share.
+        is_cpu_bound: whether cores that ranks share limit the job; see ``QUEUED``.
     """
 
     numbers: Sequence[int]
@@ -102,7 +103,8 @@ class Timeline:
             return None
         cpu = [float(rank[kept, CPU].mean()) for table in tables for rank in table]
         needed = _seconds_on_shared_cores([rank.processor for rank in ranks], cpu)
-        is_cpu_bound = bool(needed > FULL_LOAD * compute[kept].mean())
+        mean, in_queue = compute[kept].mean(), (queued[kept] * is_crowded).mean()
+        is_cpu_bound = bool(needed > mean or in_queue > QUEUED * mean)
         rounds = [int(number) for number in numbers[kept, 0]]
         return cls(rounds, began[kept], compute[kept], waited[kept], is_cpu_bound)
 
@@ -171,7 +173,8 @@ class Timeline:
     def _varying(self) -> Times:
         """The computation without the nodes' lasting differences, and without its one peak."""
         varying = self.compute - self.slowness
-        return np.minimum(varying, np.sort(varying, axis=None)[-2])
+        clipped: Times = np.minimum(varying, np.sort(varying, axis=None)[-2])
+        return clipped
 
     def _resampled(self) -> Times:
         """Repeat the steps, and give each repetition's delays to other nodes.

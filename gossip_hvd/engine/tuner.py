@@ -24,8 +24,6 @@ from gossip_hvd.engine.choice import (
     Lateness,
     LinkProbe,
     Times,
-    can_share_peers,
-    choose,
     follow,
     needs_sparse,
     possible,
@@ -33,7 +31,7 @@ from gossip_hvd.engine.choice import (
 )
 from gossip_hvd.engine.dry_run import MAX_BYTES, DryRun, PeerBytes
 from gossip_hvd.engine.flight import Flight
-from gossip_hvd.engine.lateness import FEWEST_STEPS, Timeline
+from gossip_hvd.engine.lateness import FEWEST_STEPS
 from gossip_hvd.engine.lateness_vote import LatenessVote
 from gossip_hvd.engine.processor import CpuTimes, cpu_times
 from gossip_hvd.engine.progress import Steps
@@ -45,8 +43,8 @@ from gossip_hvd.errors import CheckpointError
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.choices import TOLERANCE
 from gossip_hvd.methods.contract import Method, State
-from gossip_hvd.methods.plan import BACKWARD, WEIGHTS, Round, Stage, of_method
-from gossip_hvd.quantities import figure, in_words
+from gossip_hvd.methods.plan import BACKWARD, Round, Stage, of_method
+from gossip_hvd.quantities import in_words
 
 TRIAL, MOST_ROUNDS = 8, 100
 """Rounds before the first review of a choice, and the most rounds between two reviews."""
@@ -86,9 +84,6 @@ ONLY_SPARSE = (
 OWN_BARRIER = (
     "the script itself waits for all ranks in every step, so nothing helps against late machines"
 )
-
-WORTH_SAYING = 1.1
-"""From this speedup on, a job without ``"auto"`` is told of it."""
 
 
 class _Steps(NamedTuple):
@@ -229,7 +224,7 @@ class AutoTuner:
 
     def _count_round(self, rounds: RoundRunner, number: int) -> None:
         """Keep the wait of a round that mixes; under delayed timing the next round has it."""
-        mixes = bool(_tunable_stages(rounds, rounds.last_plan))
+        mixes = bool(tunable_stages(rounds, rounds.last_plan))
         if self._last_mix == number - 1 if self._present.is_delayed else mixes:
             self._waits.append(self.timer.times[-1].waited)
         self._rounds, self._mixes = self._rounds + 1, self._mixes + mixes
@@ -301,10 +296,10 @@ class AutoTuner:
         # Of a sharded model, rows that must be sent again wait until their round is applied.
         yield from rounds.apply_all() if rounds.ctx.sharded else _wait_for_messages(rounds)
         yield from rounds.ctx.late_sends.finish()  # The dry run uses their tags.
-        stages = _tunable_stages(rounds, rounds.plan(steps.last_mix))
+        stages = tunable_stages(rounds, rounds.plan(steps.last_mix))
         peers = PeerBytes.of(rounds.ctx, stages, in_memory=self._quantizes)
         sent = PeerBytes.of(rounds.ctx, stages, in_memory=False).nbytes
-        mine = _times_of(rounds, steps.times, steps.part, peers.nbytes, sent)
+        mine = times_of(rounds, steps.times, steps.part, peers.nbytes, sent)
         nbytes, *largest = yield from _vote(rounds, [peers.nbytes, *mine[:-1]])
         times = most = _with_lateness(Times._make([*largest, None]), late)
         found: list[float] = []
@@ -508,54 +503,6 @@ class MethodTuner(AutoTuner):
         return method.tuned(state, load, work) if has_room else state
 
 
-def gain_of_auto(rounds: RoundRunner, step: RoundTimes) -> str:
-    """Say what ``recipe="auto"`` would gain if the link causes this wait; empty if nothing."""
-    ctx, method = rounds.ctx, rounds.method
-    stages = _tunable_stages(rounds, rounds.last_plan)
-    whole, sent = (PeerBytes.of(ctx, stages, in_memory=one).nbytes for one in (True, False))
-    if WEIGHTS not in method.needs.gossiped or whole < FEW_BYTES:
-        return ""
-    times = _times_of(rounds, step, 1.0, whole, sent)
-    choices = possible(Choice(AUTO, AUTO), method.timings)
-    best, present = choose(choices, times), Choice(rounds.timing, ctx.wire_dtype)
-    now, then = step.compute + step.waited, times.step(best, choices[0])
-    steps = times.steps(best) / times.steps(present)
-    if best == present or now < WORTH_SAYING * steps * then:
-        return ""
-    options = best._replace(timing=BACKWARD) if step.hidden and not best.is_delayed else best
-    return (
-        f"With recipe='auto' a step should take {in_words(then)} instead of {in_words(now)}, and "
-        f"the job should reach the same loss {figure(now / (steps * then), 2)} times as fast. On "
-        f"this link it would choose {options}."
-    )
-
-
-def gain_against_lateness(rounds: RoundRunner, timeline: Timeline) -> str:
-    """Say what ``recipe="auto"`` would gain against these late peers; empty if nothing."""
-    ctx, method = rounds.ctx, rounds.method
-    if rounds.staleness or len(ctx.nodes) != timeline.compute.shape[1] or timeline.has_barrier():
-        return ""
-    if not (method.needs.gossiped and (late := timeline.lateness(method, rounds.state))):
-        return ""
-    present = Choice(rounds.timing, ctx.wire_dtype)
-    if not timeline.shows_wait(late.wait(present, 0.0)):
-        return ""
-    timings = method.timings if method.needs.late else (rounds.timing,)
-    asked = Choice(AUTO, ctx.wire_dtype, AUTO if can_share_peers(method) else None)
-    times = Times(late.compute, 0.0, 1.0, 0.0, 32, nodes=len(ctx.nodes), late=late)
-    best = choose(possible(asked, timings), times)
-    now, then = (times.step(one, present) for one in (present, best))
-    speedup = times.steps(present) * now / (times.steps(best) * then)
-    if speedup < WORTH_SAYING:
-        return ""
-    options = best._replace(timing=BACKWARD) if rounds.backward and not best.is_delayed else best
-    return (
-        f"With {options} a step should take {in_words(then)} instead of {in_words(now)}, and the "
-        f"job should reach the same loss {figure(speedup, 2)} times as fast, unless the script "
-        "itself waits for all ranks in every step. recipe='auto' makes this choice by itself."
-    )
-
-
 def _is_long(wait: float, compute: float) -> bool:
     return wait > max((TOLERANCE - 1) * compute, BRIEF)
 
@@ -568,7 +515,7 @@ def _with_lateness(times: Times, late: Lateness | None) -> Times:
     return times._replace(compute=late.compute, hidden=hidden, late=late)
 
 
-def _times_of(rounds: RoundRunner, step: RoundTimes, part: float, nbytes: int, sent: int) -> Times:
+def times_of(rounds: RoundRunner, step: RoundTimes, part: float, nbytes: int, sent: int) -> Times:
     """Return this rank's times, with the longest transfer that fits its wait.
 
     Args:
@@ -596,7 +543,7 @@ def _times_of(rounds: RoundRunner, step: RoundTimes, part: float, nbytes: int, s
     return times._replace(values=values, latency=2 * latency, split=bits[1] / bits[0])
 
 
-def _tunable_stages(rounds: RoundRunner, plan: Round | None) -> list[Stage]:
+def tunable_stages(rounds: RoundRunner, plan: Round | None) -> list[Stage]:
     """Return the stages that depend on timing and wire; exact means of weights always block."""
     stages = plan.stages if plan else ()
     return [stage for stage in stages if stage.rule == "mix" or rounds.method.needs.replicated]

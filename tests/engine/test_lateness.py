@@ -96,7 +96,7 @@ def test_a_pause_of_all_nodes_or_one_long_step_is_no_lateness():
 
 def test_ranks_that_take_turns_on_two_cores_are_not_late():
     multiples = delays("jitter", KEPT, NODES)
-    assert lateness(multiples, cpu=STEP / 8, cores=2) is None
+    assert lateness(multiples, cpu=STEP / 7, cores=2) is None
     assert lateness(multiples, cpu=STEP / 30, cores=2)
     assert lateness(multiples, cpu=STEP, cores=NODES)
 
