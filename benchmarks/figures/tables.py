@@ -61,6 +61,11 @@ def step_cost() -> str:
     return costs.table(load("step-cost")["rows"])
 
 
+def step_cost_quantized() -> str:
+    """The same in 4 bits, and with ``recipe="auto"``."""
+    return costs.quantized_sentence(load("step-cost-quantized")["rows"])
+
+
 def hosts() -> str:
     """The step against the number of hosts."""
     found = settings("hosts")
@@ -71,7 +76,9 @@ def hosts() -> str:
     }
     counts = [*(one.hosts for one in found), *MANY]
     slowed = {one.hosts: ms(one.values("backward")) for one in settings("hosts-slowed")}
-    rows["our default, all four times as slow"] = [slowed.get(count, "") for count in counts]
+    rows["our default, with 4 × the sleep and ¼ of the bandwidth"] = [
+        slowed.get(count, "") for count in counts
+    ]
     for title, name in (("default", "backward"), ("our all-reduce", "allreduce")):
         modelled = (found[0].predicted(name, count) for count in counts)
         rows[f"*cost model: {title}*"] = [f"*{1e3 * seconds:.0f}*" for seconds in modelled]
@@ -190,5 +197,6 @@ def further() -> str:
 
 
 TABLES: Tables = {
-    one.__name__: one for one in (steps, step_cost, keras, hosts, sites, plan, torchrun, further)
+    one.__name__: one
+    for one in (steps, step_cost, step_cost_quantized, keras, hosts, sites, plan, torchrun, further)
 }

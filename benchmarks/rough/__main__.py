@@ -1,4 +1,4 @@
-"""Times machines that meet by address on rough links, for the table in benchmarks/README.md.
+"""Times machines that meet by address on rough links, for the table in Results.
 
 python -m benchmarks.rough                                   # all rows; needs root
 python -m benchmarks.rough --rows latency --options sparse   # replaces this row only
@@ -88,7 +88,7 @@ def main() -> str | None:
     except TestbedError as error:
         return f"rough: {error}"
     print(report.table(measured))
-    print("A trial writes nothing." if is_trial else "benchmarks/README.md has these rows now.")
+    print("A trial writes nothing." if is_trial else "Results has these rows now.")
     return None
 
 

@@ -1,4 +1,4 @@
-"""Keeps the figures of every row, and makes their table for benchmarks/README.md."""
+"""Keeps the figures of every row, and makes their table for Results."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ TABLES = {"rough": lambda: table(load())}
 
 
 def save(measured: Saved) -> None:
-    """Replace these rows in the file, and rewrite the table in benchmarks/README.md."""
+    """Replace these rows in the file, and rewrite the table in Results."""
     rows = {**load(), **measured}
     FILE.parent.mkdir(exist_ok=True)
     lines = (f"{json.dumps(key)}: {json.dumps(row)}" for key, row in rows.items())

@@ -32,7 +32,7 @@ from tools.tables import outdated
 def test_the_pages_show_the_saved_runs_of_clean_commits():
     assert not outdated(report.TABLES), "run: make results ARGS=--only"
     assert "<!-- table: headline -->" in (ROOT / "README.md").read_text()
-    assert "<!-- table: short_fine_tuning -->" in (ROOT / "benchmarks" / "README.md").read_text()
+    assert "<!-- table: short_fine_tuning -->" in (ROOT / "docs/reference/results.md").read_text()
     for name in ("fine_tuning", "from_scratch"):
         assert f"<!-- table: {name} -->" in (ROOT / "docs/reference/results.md").read_text()
     for saved in (*read_runs(report.RUNS), load("headline/footprint")):

@@ -16,7 +16,7 @@ ROWS = all_rows()
 
 @pytest.mark.prose
 def test_the_page_shows_the_saved_figures():
-    assert (ROOT / "benchmarks" / "README.md").read_text().count("<!-- table: rough -->") == 1
+    assert (ROOT / "docs/reference/results.md").read_text().count("<!-- table: rough -->") == 1
     assert not tables.outdated(report.TABLES)
     assert report.load().keys() <= {row.key for row in ROWS}
 
