@@ -60,7 +60,7 @@ def options() -> argparse.ArgumentParser:
     )
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=[*PARTS])
     parser.add_argument(
-        "--untimed", action="store_true", help="only the runs that need no idle machine"
+        "--only", choices=("timed", "untimed"), help="the untimed runs need no idle machine"
     )
     where = parser.add_mutually_exclusive_group()
     where.add_argument("--runs", type=Path, default=ROOT / "build" / "papers.jsonl", help="a file")
@@ -85,9 +85,9 @@ def main() -> str | None:
             return f"papers: --trial: {error}"
         launch([trial], file.with_name("papers-trials.jsonl"))
         return None
-    if given.untimed:
+    if given.only:
         cases = (case for name in given.parts for case in PARTS[name].cases())
-        measure([case for case in cases if not case.is_timed], file)
+        measure([case for case in cases if case.is_timed == (given.only == "timed")], file)
         return None
     for name in given.parts:
         measure(PARTS[name].cases(), file)

@@ -19,9 +19,6 @@ SAVED = RESULTS / "papers" / "runs.jsonl"
 Run = dict[str, Any]
 """The fields of a ``Case``, and what was measured."""
 
-FORWARD = 1 / 3
-"""The part of a step's sleep that comes before backward."""
-
 WARM_UP = 0.05
 TESTED_AT = 0.1, 0.2, 0.35, 0.5, 0.6, 0.7, 0.75, 0.8, 0.85, 0.9, 0.95, 1.0
 
@@ -35,9 +32,9 @@ class Case(NamedTuple):
         steps: how many the run takes.
         megabits: of each host's link; 0 for no link, with all ranks on shared memory.
         ranks: of the job.
-        sleep: seconds that are added to the computation of a step, as if a GPU did that work.
+        sleep: seconds to which forward and backward are stretched; see ``Stretch``.
         delays: a pattern of ``benchmarks.delays``, by which the sleep is multiplied.
-        task: "images" or "text".
+        task: "images" for the ResNet, "perceptron" for a cheaper model of them, or "text".
     """
 
     entrant: str
@@ -60,14 +57,19 @@ class Case(NamedTuple):
         return bool(self.megabits or self.sleep)
 
     @property
+    def data(self) -> str:
+        """The name of the data set."""
+        return "text" if self.task == "text" else "images"
+
+    @property
     def sleeps(self) -> np.ndarray:
         """The seconds of sleep, in the shape (steps, ranks)."""
         return self.sleep * delays(self.delays, self.steps, self.ranks, self.seed)
 
     @property
     def tested_steps(self) -> set[int]:
-        """After which steps the model is tested, counted from 1; only a timed run has a curve."""
-        parts = TESTED_AT if self.is_timed else TESTED_AT[-1:]
+        """After which steps the model is tested, counted from 1; curves need a link."""
+        parts = TESTED_AT if self.megabits else TESTED_AT[-1:]
         return {math.ceil(part * self.steps) for part in parts}
 
     def rate_factor(self, step: int) -> float:

@@ -14,6 +14,7 @@ ARRAYS = "inputs", "labels", "test_inputs", "test_labels"
 
 RANKS, BATCH, LEARNING_RATE = 8, 32, 0.1
 MOMENTUM, WEIGHT_DECAY = 0.9, 5e-4
+PERCEPTRON_RATE = 0.05
 
 MODEL_BYTES = 4 * 78_394
 """One float32 copy of the ResNet's weights."""

@@ -1,6 +1,6 @@
-"""One rank of ``benchmarks.papers`` under Keras: trains the ResNet by ``fit``, once for each case.
+"""One rank of ``benchmarks.papers`` under Keras: trains by ``fit``, once for each case.
 
-It has the argument, the model and the schedule of ``program.py``, and tests only at the end.
+It has the argument, the models and the schedule of ``program.py``, and tests only at the end.
 """
 
 from __future__ import annotations
@@ -15,32 +15,37 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from benchmarks.papers.cases import FORWARD, Case, Run, append_run, times_of
-from benchmarks.papers.entrants import BATCH, DATA, ENTRANTS, LEARNING_RATE, MOMENTUM
-from benchmarks.race.keras_models import RESNET_8_SLEEPS, HorovodModel, resnet_8
+from benchmarks.papers.cases import Case, Run, append_run, times_of
+from benchmarks.papers.entrants import (
+    BATCH,
+    DATA,
+    ENTRANTS,
+    LEARNING_RATE,
+    MOMENTUM,
+    PERCEPTRON_RATE,
+)
+from benchmarks.papers.stretch import Stretch
+from benchmarks.race.keras_models import HorovodModel, perceptron, resnet_8
 
 LOSS = keras.losses.SparseCategoricalCrossentropy(from_logits=True)
+
+TASKS = {"images": (resnet_8, LEARNING_RATE), "perceptron": (perceptron, PERCEPTRON_RATE)}
 
 
 class Steps(keras.callbacks.Callback):  # type: ignore[misc]
     """Sets each step's learning rate and sleep, and keeps the time at which the step begins."""
 
-    def __init__(self, case: Case, rank: int) -> None:
+    def __init__(self, case: Case, rank: int, rate: float) -> None:
         super().__init__()
         self._case, self._sleeps = case, case.sleeps[:, rank]
-        self._backward = 0.0
+        self._rate, self.stretch = rate, Stretch()
         self.starts: list[float] = []
 
     def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
-        """Sleep for the forward pass."""
+        """Begin a step."""
         self.starts.append(time.perf_counter())
-        self.model.optimizer.learning_rate = LEARNING_RATE * self._case.rate_factor(batch + 1)
-        self._backward = (1 - FORWARD) * self._sleeps[batch]
-        time.sleep(FORWARD * self._sleeps[batch])
-
-    def layer_seconds(self) -> float:
-        """Return for how long the backward of a convolution sleeps in this step."""
-        return self._backward / RESNET_8_SLEEPS
+        self.stretch.begin_step(self._sleeps[batch])
+        self.model.optimizer.learning_rate = self._rate * self._case.rate_factor(batch + 1)
 
 
 def mapped(name: str) -> Any:
@@ -71,10 +76,11 @@ def test(hvd: Any, model: Any) -> tuple[float, float]:
 
 def train(hvd: Any, case: Case) -> Run:
     """Train once; return the times, and the final test accuracy and loss."""
-    entrant, steps = ENTRANTS[case.entrant], Steps(case, hvd.rank())
+    entrant, (network, rate) = ENTRANTS[case.entrant], TASKS[case.task]
+    steps = Steps(case, hvd.rank(), rate)
     keras.utils.set_random_seed(case.seed)  # All ranks begin with the same weights.
-    layers, data = resnet_8(steps.layer_seconds), batches(hvd, case.seed)
-    optimizer = keras.optimizers.SGD(LEARNING_RATE, MOMENTUM)
+    layers, data = network(steps.stretch.end_part), batches(hvd, case.seed)
+    optimizer = keras.optimizers.SGD(rate, MOMENTUM)
     if entrant.gossips:
         model, callbacks = keras.Model(*layers), [steps, hvd.callbacks.GossipCallback()]
         optimizer = hvd.DistributedOptimizer(optimizer, seed=case.seed, **entrant.options)

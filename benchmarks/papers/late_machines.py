@@ -1,7 +1,8 @@
 """``recipe="auto"`` against Horovod when machines are late: the cases and their tables.
 
-Sixteen nodes exchange over shared memory, so the link is no bottleneck. All entrants get the same
-delays. All settings were fixed before the runs, in trials with the seed 0.
+Sixteen nodes exchange over shared memory, so the link is no bottleneck. They train the perceptron,
+since two cores are too few for so many ResNets. All entrants get the same delays.
+ All settings were fixed before the runs, in trials with the seed 0.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from benchmarks.papers.entrants import AUTO
 from tools.tables import Tables, markdown
 
 SEEDS = 1, 2, 3
-NODES, STEPS, SLEEP = 16, 200, 0.3
+NODES, STEPS, SLEEP = 16, 200, 0.25
 
 TITLES = {
     "none": "no delays",
@@ -37,7 +38,7 @@ WHOLE = "pauses"
 
 def case(name: str, delays: str, seed: int = SEEDS[0]) -> Case:
     """Return the settings of a run."""
-    return Case(name, seed, STEPS, ranks=NODES, sleep=SLEEP, delays=delays)
+    return Case(name, seed, STEPS, ranks=NODES, sleep=SLEEP, delays=delays, task="perceptron")
 
 
 def cases() -> list[Case]:

@@ -7,12 +7,12 @@ import sys
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
 from benchmarks.papers.cases import Case, read_runs
 from benchmarks.papers.entrants import ARRAYS, DATA, ENTRANTS, HOROVOD_KERAS, OURS_KERAS
+from benchmarks.papers.links import HOSTS, frames_of, rate_of
 from benchmarks.race.contenders import TUNED, Contender
 from benchmarks.race.launch import environment_of, horovodrun
 from benchmarks.race.saving import ROOT, about
@@ -22,47 +22,41 @@ from gossip_hvd.analysis.simulation.problems.library import library_samples
 
 SAMPLES = {"images": fashion_samples, "text": library_samples}
 
-JUMBO_FRAMES = {"mtu": 9_000, "burst": 10_000}
-"""Emulating a link takes processor time for every packet, which real computation needs."""
-
-ORDINARY_FRAMES = {"mtu": 1_500, "burst": 3_000}
-"""For runs that sleep. An idle link lets ``burst`` bytes pass at once, which favours short
-transfers, so it is far less than the model has in 4 bits."""
-
 CYCLE = {"HOROVOD_CYCLE_TIME": "5"}
 """Milliseconds between two negotiations of Horovod, in runs that sleep. With the default of 1 they
 keep both cores busy, and take a part of a slow link."""
 
 
-def save_samples(task: str) -> None:
+def save_samples(data: str) -> None:
     """Write the data to files that all ranks map, so that they share one copy in memory."""
-    folder = DATA / task
+    folder = DATA / data
     if not (folder / f"{ARRAYS[-1]}.npy").exists():
         folder.mkdir(parents=True, exist_ok=True)
-        samples = SAMPLES[task]()
+        samples = SAMPLES[data]()
         for name in ARRAYS:
             np.save(folder / name, getattr(samples, name))
 
 
 def launch(cases: Sequence[Case], file: Path) -> None:
-    """Train cases that share a library and a testbed, one after the other in one job."""
-    for task in {case.task for case in cases}:
-        save_samples(task)
+    """Train cases that share a library and a testbed, one after the other in one job.
+
+    Under PyTorch they may differ in the rate of the links, which the program sets.
+    """
+    for data in {case.data for case in cases}:
+        save_samples(data)
     case = cases[0]
     entrant = ENTRANTS[case.entrant]
     variables = {} if entrant.gossips else dict(TUNED)
-    if case.sleep or not case.megabits:
+    if not entrant.gossips and (case.sleep or not case.megabits):
         variables |= CYCLE
-    if case.megabits:
-        hosts, rate = case.ranks // entrant.node_size, f"{round(1000 * case.megabits)}kbit"
-    else:
-        hosts, rate = 1, None
+    hosts = case.ranks // entrant.node_size if case.megabits else 1
+    if not case.megabits:
         variables["GOSSIP_HVD_NODE_SIZE"] = f"{entrant.node_size}"
     module = "keras_program" if entrant.library in (HOROVOD_KERAS, OURS_KERAS) else "program"
     job = {"cases": cases, "file": f"{file}", "about": about("papers")}
     program = [sys.executable, "-m", f"benchmarks.papers.{module}", json.dumps(job)]
-    frames: dict[str, Any] = ORDINARY_FRAMES if case.sleep else JUMBO_FRAMES
-    with Testbed(hosts, rate, name="papers", network=62, congestion="cubic", **frames) as bed:
+    rate, frames = rate_of(case.megabits), frames_of(case)
+    with Testbed(hosts, rate, name=HOSTS, network=62, congestion="cubic", **frames) as bed:
         environment = environment_of(Contender(case.entrant, module, env=variables), bed)
         if not case.megabits:
             environment["GLOO_SOCKET_IFNAME"] = "lo"
@@ -76,6 +70,7 @@ def measure(cases: Sequence[Case], file: Path) -> None:
     for case in dict.fromkeys(cases):
         if case not in stored:
             entrant = ENTRANTS[case.entrant]
-            jobs[entrant.library, entrant.node_size, case.ranks, case.megabits].append(case)
+            testbed = entrant.node_size, case.ranks, bool(case.megabits), bool(case.sleep)
+            jobs[entrant.library, testbed].append(case)
     for job in jobs.values():
         launch(job, file)

@@ -20,10 +20,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from benchmarks.papers.cases import FORWARD, Case, Run, append_run, times_of
+from benchmarks.papers.cases import Case, Run, append_run, times_of
 from benchmarks.papers.entrants import DATA, DDP, ENTRANTS
-from benchmarks.papers.tasks import TASKS
+from benchmarks.papers.links import HOSTS, frames_of, rate_of
+from benchmarks.papers.stretch import Stretch
+from benchmarks.papers.tasks import TASKS, stretched_layers
 from benchmarks.race.ddp_hooks import overlapping_powersgd
+from benchmarks.testbed import Testbed
 
 RANK, SIZE = (int(os.environ[f"OMPI_COMM_WORLD_{name}"]) for name in ("RANK", "SIZE"))
 
@@ -31,29 +34,19 @@ DDP_BUCKETS = 4
 """As many as DDP's default makes of ResNet-50, so that PowerSGD overlaps with backward."""
 
 
-class Sleep:
-    """Stretches a step: sleeps before forward, and before the backward of each convolution."""
+def stretch_backward(model: nn.Module, stretch: Stretch) -> None:
+    """Let the model's layers sleep before their backward."""
 
-    def __init__(self, model: nn.Module) -> None:
-        convolutions = (one for one in model.modules() if isinstance(one, nn.Conv2d))
-        self._layers = [one for one in convolutions if one.kernel_size != (1, 1)]
-        self._backward = 0.0
-        for layer in self._layers:
-            layer.register_forward_hook(self._hook_backward)
+    def hook_output(layer: nn.Module, inputs: Any, output: Any) -> None:
+        output.register_hook(lambda _: stretch.end_part())
 
-    def begin_step(self, seconds: float) -> None:
-        """Sleep for the forward pass of a step of that length."""
-        self._backward = (1 - FORWARD) * seconds
-        time.sleep(FORWARD * seconds)
-
-    def _hook_backward(self, layer: nn.Module, inputs: Any, output: Any) -> None:
-        if self._backward:
-            output.register_hook(lambda _: time.sleep(self._backward / len(self._layers)))
+    for layer in stretched_layers(model):
+        layer.register_forward_hook(hook_output)
 
 
 def mapped(case: Case, name: str) -> Tensor:
     """Return one of the data set's arrays."""
-    return torch.from_numpy(np.load(DATA / case.task / f"{name}.npy", mmap_mode="c"))
+    return torch.from_numpy(np.load(DATA / case.data / f"{name}.npy", mmap_mode="c"))
 
 
 def batches(rows: int, batch: int, seed: int) -> Iterator[Tensor]:
@@ -103,6 +96,16 @@ def distributed(library: Any, case: Case, model: nn.Module, optimizer: Any) -> t
     return model, library.DistributedOptimizer(optimizer, model.named_parameters(), **options)
 
 
+def set_links(library: Any, case: Case, megabits: float) -> None:
+    """Give the hosts' links this rate, or no limit for 0, and wait for all ranks."""
+    library.barrier()
+    if case.megabits and RANK == 0:
+        bed = Testbed(name=HOSTS, burst=frames_of(case)["burst"])
+        for host in bed.hosts:
+            bed.rate(host, rate_of(megabits))
+    library.barrier()
+
+
 def train(library: Any, case: Case) -> Run:
     """Train once; return the times, the curve of the test accuracy, and the final test loss."""
     task, entrant = TASKS[case.task], ENTRANTS[case.entrant]
@@ -111,18 +114,20 @@ def train(library: Any, case: Case) -> Run:
     model = task.model()
     optimizer = task.optimizer(model.parameters())
     rate, tested = optimizer.defaults["lr"], case.tested_steps
-    sleep, sleeps = Sleep(model), case.sleeps[:, RANK]
+    stretch, sleeps = Stretch(), case.sleeps[:, RANK]
+    if case.sleep:
+        stretch_backward(model, stretch)
     order = batches(len(labels), task.batch, case.seed)
     ends, states = [], []
 
-    library.barrier()
+    set_links(library, case, case.megabits)
     began = time.perf_counter()
     wrapped, optimizer = distributed(library, case, model, optimizer)
     gossip: Any = getattr(optimizer, "gossip", None)
     for step, rows in zip(range(1, case.steps + 1), order, strict=False):
         optimizer.param_groups[0]["lr"] = rate * case.rate_factor(step)
         optimizer.zero_grad()
-        sleep.begin_step(sleeps[step - 1])
+        stretch.begin_step(sleeps[step - 1])
         loss: Any = cross_entropy(wrapped(inputs[rows]), labels[rows].flatten().long())
         if entrant.options.get("method") == "gossip_aga":
             gossip.report_loss(loss)
@@ -134,6 +139,7 @@ def train(library: Any, case: Case) -> Run:
         ends.append(time.perf_counter())
         if step in tested:
             states.append(copy.deepcopy(model.state_dict()))
+    set_links(library, case, 0)
     accuracies, losses = zip(*(test_mean(library, case, state) for state in states), strict=True)
     return {**times_of(case, began, ends), "accuracy": accuracies, "loss": round(losses[-1], 5)}
 

@@ -9,47 +9,45 @@ from __future__ import annotations
 
 import numpy as np
 
-from benchmarks.papers.cases import SAVED, Case, Runs, finals, read_runs, spread
+from benchmarks.papers.cases import SAVED, Case, Runs, finals, read_runs
 from benchmarks.papers.entrants import AUTO, INT4, MODEL_BYTES, POWERSGD, RANKS
 from benchmarks.studies.claims import Interval
 from benchmarks.studies.pictures import COLOURS, MARKERS, picture
 from tools.tables import Tables, markdown
 
 SEEDS = 1, 2, 3, 4, 5
-STEPS, TEXT_STEPS, TIMED_STEPS = 400, 300, 60
-SLEEP, TRANSFER_OVER_COMPUTE = 0.2, 5
+STEPS, TEXT_STEPS, TIMED_STEPS = 400, 300, 50
+SLEEP, TRANSFER_OVER_COMPUTE = 0.3, 5
 
-MEGABITS = round(8e-6 * MODEL_BYTES / (TRANSFER_OVER_COMPUTE * SLEEP), 1)
+MEGABITS = round(8e-6 * MODEL_BYTES / (TRANSFER_OVER_COMPUTE * SLEEP), 2)
 BASELINE = "Horovod, fp16"
-PYTORCH = BASELINE, AUTO, *POWERSGD
-KERAS = f"Keras: {BASELINE}", f"Keras: {AUTO}"
+PYTORCH = AUTO, BASELINE, *POWERSGD
+KERAS = f"Keras: {AUTO}", f"Keras: {BASELINE}"
 
-ON_TEXT = {BASELINE: BASELINE, AUTO: INT4, "PowerSGD, rank 4": "PowerSGD, rank 4"}
-"""Who trains the transformer for each row. Without a link, ``"auto"`` would choose nothing, so it
-is given what it chooses on the slow link."""
+WITHOUT_LINK = {AUTO: INT4}
+"""Without a link ``"auto"`` would choose nothing, so it gets its choice on the slow one."""
 
 
-def on_link(name: str) -> list[Case]:
-    """Return the timed runs. The values of ``"auto"`` depend on the link, so it has every seed."""
-    seeds = SEEDS if name == AUTO else SEEDS[:1]
-    return [Case(name, seed, STEPS, MEGABITS, sleep=SLEEP) for seed in seeds]
+def on_link(name: str) -> Case:
+    """Return the timed run."""
+    return Case(name, SEEDS[0], STEPS, MEGABITS, sleep=SLEEP)
 
 
 def by_seed(name: str) -> list[Case]:
-    """Return a run for each seed; those that are not timed have no link and no sleep."""
-    timed = on_link(name)
-    return timed + [Case(name, seed, STEPS) for seed in SEEDS[len(timed) :]]
+    """Return a run for each seed; all but the first have no link and no sleep."""
+    further = SEEDS[1:] if name in PYTORCH else ()
+    return [on_link(name), *(Case(WITHOUT_LINK.get(name, name), seed, STEPS) for seed in further)]
 
 
 def on_text(name: str) -> list[Case]:
-    """Return the runs of the transformer for a row."""
-    trainers = [ON_TEXT[name]] if name in ON_TEXT else []
-    return [Case(one, seed, TEXT_STEPS, task="text") for one in trainers for seed in SEEDS]
+    """Return the runs of the transformer, which PowerSGD has none of."""
+    seeds = SEEDS if name in (AUTO, BASELINE) else ()
+    return [Case(WITHOUT_LINK.get(name, name), seed, TEXT_STEPS, task="text") for seed in seeds]
 
 
 def on_fast_link(name: str) -> Case:
     """Return a short run on a link that is ten times as fast."""
-    return Case(name, SEEDS[0], TIMED_STEPS, 10 * MEGABITS, sleep=SLEEP)
+    return Case(name, SEEDS[0], TIMED_STEPS, round(10 * MEGABITS, 1), sleep=SLEEP)
 
 
 ALONE = Case("Horovod", SEEDS[0], TIMED_STEPS, ranks=1, sleep=SLEEP)
@@ -57,15 +55,15 @@ ALONE = Case("Horovod", SEEDS[0], TIMED_STEPS, ranks=1, sleep=SLEEP)
 
 def cases() -> list[Case]:
     """Return all runs."""
-    found = [ALONE]
+    found = []
     for name in PYTORCH:
         found += [*by_seed(name), *on_text(name), on_fast_link(name)]
-    return found + [case for name in KERAS for case in on_link(name)]
+    return [*found, *map(on_link, KERAS), ALONE]
 
 
 def speed_up(runs: Runs, name: str, baseline: str) -> float:
     """Return the time of the baseline's whole run, divided by this entrant's."""
-    theirs, own = (finals(runs, on_link(one), "seconds").mean() for one in (baseline, name))
+    theirs, own = (runs[on_link(one)]["seconds"][-1] for one in (baseline, name))
     return float(theirs / own)
 
 
@@ -82,17 +80,16 @@ def table(runs: Runs) -> str:
     """Return the whole runs under PyTorch and Keras."""
     rows = []
     for name in (*PYTORCH, *KERAS):
-        baseline = BASELINE if name in PYTORCH else KERAS[0]
-        seeded = by_seed if name in PYTORCH else on_link
-        own, theirs = (100 * finals(runs, seeded(one), "accuracy") for one in (name, baseline))
+        baseline = BASELINE if name in PYTORCH else KERAS[1]
+        own, theirs = (100 * finals(runs, by_seed(one), "accuracy") for one in (name, baseline))
         rows.append(
             [
                 f"**{name}**" if name == baseline else name,
-                spread(finals(runs, on_link(name), "seconds"), 0),
+                f"{runs[on_link(name)]['seconds'][-1]:.0f}",
                 f"{speed_up(runs, name, baseline):.2f}",
                 _against_baseline(own, theirs, 2) if len(own) > 1 else f"{own[0]:.2f}",
-                f"{finals(runs, seeded(name), 'loss').mean():.3f}",
-                spread(1e3 * finals(runs, on_link(name), "later_step"), 0),
+                f"{finals(runs, by_seed(name), 'loss').mean():.3f}",
+                f"{1e3 * runs[on_link(name)]['later_step']:.0f}",
             ]
         )
     head = ["", "whole run, s", "speed-up", "final accuracy, %", "test loss", "a step, ms"]
@@ -132,7 +129,7 @@ def plot(runs: Runs) -> None:
         for name, colour, marker in zip(
             (AUTO, BASELINE), (COLOURS[0], COLOURS[-1]), MARKERS, strict=False
         ):
-            run = runs[on_link(name)[0]]
+            run = runs[on_link(name)]
             seconds, accuracy = run["seconds"], 100 * np.array(run["accuracy"])
             label = f"{name.strip('`')}: {accuracy[-1]:.1f} % after {seconds[-1]:.0f} s"
             axes.plot(seconds, accuracy, color=colour, marker=marker, markersize=4, label=label)

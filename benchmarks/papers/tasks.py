@@ -1,4 +1,4 @@
-"""What PyTorch's entrants train: a ResNet on images, and a transformer on text."""
+"""What PyTorch's entrants train: a ResNet or a perceptron on images, and a transformer on text."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
-from benchmarks.papers.entrants import BATCH, LEARNING_RATE, MOMENTUM, WEIGHT_DECAY
+from benchmarks.papers.entrants import BATCH, LEARNING_RATE, MOMENTUM, PERCEPTRON_RATE, WEIGHT_DECAY
 from gossip_hvd.torch.problems.transformer import Transformer
 
 
@@ -42,6 +42,27 @@ def resnet8() -> nn.Module:
     return nn.Sequential(*stem, *blocks, *head)
 
 
+class Residual(nn.Linear):
+    """A linear layer of the activated input, which is added to the input."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Add half of the layer's output, which keeps the sum small without a norm."""
+        return x + super().forward(x.relu()) / 2
+
+
+def perceptron() -> nn.Module:
+    """Return eight linear layers with 52,000 weights, which need a fifth of the ResNet's time."""
+    blocks = (Residual(48, 48) for _ in range(6))
+    return nn.Sequential(nn.Flatten(), nn.Linear(784, 48), *blocks, nn.ReLU(), nn.Linear(48, 10))
+
+
+def stretched_layers(model: nn.Module) -> list[nn.Module]:
+    """Return the eight layers of the ResNet or the perceptron that sleep before backward."""
+    convolutions = [one for one in model.modules() if isinstance(one, nn.Conv2d)]
+    linear = [one for one in model.modules() if isinstance(one, nn.Linear)]
+    return [*(one for one in convolutions if one.kernel_size != (1, 1)), *linear]
+
+
 class Task(NamedTuple):
     """A model, its optimizer, and the rows of a rank's batch."""
 
@@ -55,6 +76,9 @@ TASKS = {
         resnet8,
         partial(torch.optim.SGD, lr=LEARNING_RATE, momentum=MOMENTUM, weight_decay=WEIGHT_DECAY),
         BATCH,
+    ),
+    "perceptron": Task(
+        perceptron, partial(torch.optim.SGD, lr=PERCEPTRON_RATE, momentum=MOMENTUM), BATCH
     ),
     # The rate is the best one for all-reduce with this global batch, in the study ``text``.
     "text": Task(partial(Transformer, 128, 64), partial(torch.optim.AdamW, lr=4e-3), 4),

@@ -12,7 +12,6 @@ import tensorflow as tf
 from keras import layers
 
 BLOCKS_OF_RESNET_50 = (3, 4, 6, 3)
-RESNET_8_SLEEPS = 7
 
 
 class HorovodModel(keras.Model):  # type: ignore[misc]
@@ -45,15 +44,14 @@ def narrow_resnet_50(width: int, sleep: float) -> tuple[Any, Any]:
             y = _convolution(y, 4 * channels, 1)
             x = layers.ReLU()(y + (x if block else _convolution(x, 4 * channels, 1)))
             if sleep:
-                x = _sleeping(lambda: sleep / sum(BLOCKS_OF_RESNET_50))(x)
+                x = _sleeping(lambda: time.sleep(sleep / sum(BLOCKS_OF_RESNET_50)))(x)
     return images, layers.Dense(10)(layers.GlobalAveragePooling2D()(x))
 
 
-def resnet_8(sleep: Callable[[], float]) -> tuple[Any, Any]:
+def resnet_8(sleep: Callable[[], None]) -> tuple[Any, Any]:
     """Return input and output of the ResNet of ``benchmarks.papers``.
 
-    ``sleep`` returns the seconds for which the backward of a convolution sleeps, except in the
-    shortcuts.
+    ``sleep`` is called before the backward of each layer with a kernel, except in the shortcuts.
     """
     images = layers.Input((28, 28))
     x = layers.Reshape((28, 28, 1))(images)
@@ -63,7 +61,16 @@ def resnet_8(sleep: Callable[[], float]) -> tuple[Any, Any]:
         y = _convolution(y, channels, 3)
         y = y + (x if stride == 1 else _convolution(x, channels, 1, stride))
         x = _sleeping(sleep)(layers.ReLU()(y))
-    return images, layers.Dense(10)(layers.GlobalAveragePooling2D()(x))
+    return images, _sleeping(sleep)(layers.Dense(10)(layers.GlobalAveragePooling2D()(x)))
+
+
+def perceptron(sleep: Callable[[], None]) -> tuple[Any, Any]:
+    """The same for its perceptron."""
+    images = layers.Input((28, 28))
+    x = _sleeping(sleep)(layers.Dense(48)(layers.Flatten()(images)))
+    for _ in range(6):
+        x = _sleeping(sleep)(x + layers.Dense(48)(layers.ReLU()(x)) / 2)
+    return images, _sleeping(sleep)(layers.Dense(10)(layers.ReLU()(x)))
 
 
 def _convolution(x: Any, channels: int, size: int, stride: int = 1) -> Any:
@@ -71,11 +78,11 @@ def _convolution(x: Any, channels: int, size: int, stride: int = 1) -> Any:
     return layers.BatchNormalization(momentum=0.9)(x)
 
 
-def _sleeping(seconds: Callable[[], float]) -> Any:
+def _sleeping(wait: Callable[[], None]) -> Any:
     """Return a layer whose backward stands for a GPU's time; like a kernel, it is stateless."""
 
     def sleep(gradient: Any) -> Any:
-        time.sleep(seconds())
+        wait()
         return gradient
 
     def backward(gradient: Any) -> Any:
