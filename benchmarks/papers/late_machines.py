@@ -24,10 +24,10 @@ TITLES = {
 DEFAULT = "Crossover-SGD"
 
 ROWS = (
-    ("", "none", ("Horovod", AUTO)),
+    ("", "none", (AUTO, "Horovod")),
     ("", "jitter", ("Horovod", DEFAULT, AUTO)),
     ("", "pauses", ("Horovod", DEFAULT, AUTO)),
-    ("Keras: ", "jitter", ("Horovod", AUTO)),
+    ("Keras: ", "jitter", (AUTO, "Horovod")),
     ("Keras: ", "pauses", ("Horovod", AUTO)),
 )
 """The table of steps: the prefix of the entrants' names, the delays, and the entrants."""
