@@ -42,7 +42,7 @@ BANDS = {
     "int4": (4.5, "processor time; no measured loss of accuracy against the default"),
     "sparse": (
         math.inf,
-        "up to 1.1 times the steps on 4 nodes, 1.45 on 16; with tiny batches more, or divergence",
+        "[more steps](results.md#the-sparse-recipe), most of all with many nodes or tiny batches",
     ),
 }
 """The rows that the manual shows: the largest transfer ÷ compute of each, and its cost.
@@ -53,12 +53,13 @@ BANDS = {
 KEEP = "nothing: keep Horovod or DDP"
 
 LATE = "up to 0.3, if machines are now and then late"
-LATE_COST = "about 1.1 times the default's steps; 0.5 points behind all-reduce on 16 nodes"
+LATE_COST = "[some accuracy](results.md#late-machines), or more steps"
 
 DEFAULT = (
-    "Without an option, a job runs Crossover-SGD as its paper defines it, with no measured loss of "
-    "accuracy on 4 nodes, and 0.3 points on 16. It draws a peer for each segment of the model, so "
-    "nearly every node is a peer in every step, and it gains nothing against late machines."
+    "Without an option, a job runs Crossover-SGD as its paper defines it, which loses "
+    "[little accuracy](results.md#accuracy) on up to 16 nodes. It draws a peer for each segment of "
+    "the model, so nearly every node is a peer in every step, and it gains next to nothing against "
+    "late machines."
 )
 
 LEGEND = (

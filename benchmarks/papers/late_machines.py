@@ -7,10 +7,13 @@ since two cores are too few for so many ResNets. All entrants get the same delay
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 import numpy as np
 
 from benchmarks.papers.cases import Case, Runs, finals, read_runs, spread
 from benchmarks.papers.entrants import AUTO
+from benchmarks.race.saving import load
 from tools.tables import Tables, markdown
 
 SEEDS = 1, 2, 3
@@ -80,6 +83,16 @@ def whole_table(runs: Runs) -> str:
     return markdown(["", "whole run, s", "speed-up", "final accuracy, %", "test loss"], rows)
 
 
+def simulated_table() -> str:
+    """Return the steps of ``benchmarks.late_simulated``, each with its calculated bound."""
+    lines = defaultdict(list)
+    for row in load("late/simulated")["rows"]:
+        cell = f"{row['simulated']:.2f} ({row['bound']:.2f})"
+        lines[f"{row['nodes']}", TITLES[row["pattern"]]].append(cell)
+    head = ["nodes, simulated", "", "all-reduce", "our default", "one peer", "one peer, delayed"]
+    return markdown(head, ([*first, *cells] for first, cells in lines.items()))
+
+
 def sentence(runs: Runs) -> str:
     """Return README's sentence."""
     speed_up = np.mean(_finals(runs, "Horovod", "seconds") / _finals(runs, AUTO, "seconds"))
@@ -99,5 +112,6 @@ def report(runs: Runs) -> str:
 TABLES: Tables = {
     "late_runs": lambda: whole_table(read_runs()),
     "late_steps": lambda: steps_table(read_runs()),
+    "late_simulated": simulated_table,
     "late_sentence": lambda: sentence(read_runs()),
 }

@@ -77,9 +77,11 @@ def _against_baseline(own: np.ndarray, theirs: np.ndarray, digits: int) -> str:
 
 
 def table(runs: Runs) -> str:
-    """Return the whole runs under PyTorch and Keras."""
+    """Return the whole runs under PyTorch and Keras, for the entrants that have all of theirs."""
     rows = []
     for name in (*PYTORCH, *KERAS):
+        if not runs.keys() >= {*by_seed(name)}:
+            continue
         baseline = BASELINE if name in PYTORCH else KERAS[1]
         own, theirs = (100 * finals(runs, by_seed(one), "accuracy") for one in (name, baseline))
         rows.append(
@@ -108,6 +110,7 @@ def further_table(runs: Runs) -> str:
         ]
         for name in PYTORCH
         for text in [on_text(name)]
+        if on_fast_link(name) in runs
     ]
     return markdown(["", "transformer: test loss", "as on 10 Gbit/s: a step, ms"], rows)
 
