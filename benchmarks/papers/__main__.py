@@ -29,9 +29,11 @@ TABLES: Tables = slow_link.TABLES | late_machines.TABLES | methods.TABLES
 
 
 def plot() -> None:
-    """Draw the pictures from the saved runs."""
-    slow_link.plot(read_runs())
-    methods.plot(read_runs())
+    """Draw the pictures of the parts whose runs are all saved."""
+    runs = read_runs()
+    for part in slow_link, methods:
+        if runs.keys() >= {*part.cases()}:
+            part.plot(runs)
 
 
 def trial_of(name: str, *settings: str) -> Case:

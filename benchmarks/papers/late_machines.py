@@ -99,8 +99,8 @@ def sentence(runs: Runs) -> str:
     ours, theirs = (100 * _finals(runs, name, "accuracy").mean() for name in (AUTO, "Horovod"))
     return (
         f"If {NODES} machines on a fast link are [now and then late]"
-        f"(docs/reference/results.md#late-machines), it trains {speed_up:.1f} times as fast as "
-        f"with Horovod, to {ours:.1f} % against {theirs:.1f} %.\n"
+        f"(docs/reference/results.md#late-machines), {AUTO} trains {speed_up:.1f} times as "
+        f"fast as Horovod, to an accuracy of {ours:.1f} % against {theirs:.1f} %.\n"
     )
 
 

@@ -1,8 +1,7 @@
 """``recipe="auto"`` against Horovod in fp16 and PowerSGD: the cases, their tables and the picture.
 
 The testbed has the proportions of ResNet-50 on gigabit Ethernet: one float32 copy of the model
-takes five times as long on the link as a step computes. All settings were fixed before the runs,
-in trials with the seed 0.
+takes five times as long on the link as a step computes.
 """
 
 from __future__ import annotations
@@ -77,11 +76,9 @@ def _against_baseline(own: np.ndarray, theirs: np.ndarray, digits: int) -> str:
 
 
 def table(runs: Runs) -> str:
-    """Return the whole runs under PyTorch and Keras, for the entrants that have all of theirs."""
+    """Return the whole runs under PyTorch and Keras."""
     rows = []
     for name in (*PYTORCH, *KERAS):
-        if not runs.keys() >= {*by_seed(name)}:
-            continue
         baseline = BASELINE if name in PYTORCH else KERAS[1]
         own, theirs = (100 * finals(runs, by_seed(one), "accuracy") for one in (name, baseline))
         rows.append(
@@ -110,7 +107,6 @@ def further_table(runs: Runs) -> str:
         ]
         for name in PYTORCH
         for text in [on_text(name)]
-        if on_fast_link(name) in runs
     ]
     return markdown(["", "transformer: test loss", "as on 10 Gbit/s: a step, ms"], rows)
 
