@@ -99,7 +99,9 @@ GOSSIP = list(_ROWS)
 
 
 def can_share_peers(method: Method) -> bool:
-    """Whether a running job can give all segments one peer: its rounds only mix, by segment."""
+    """Whether a running job can give all segments one peer: each round mixes all, by segment."""
+    if method.options().get("stream", 1) != 1:
+        return False
     return method.linear and method.needs.segmented and bool(method.needs.gossiped)
 
 

@@ -59,5 +59,6 @@ def gain_against_lateness(rounds: RoundRunner, timeline: Timeline) -> str:
     return (
         f"With {options} a step should take {in_words(then)} instead of {in_words(now)}, and the "
         f"job should reach the same loss {figure(speedup, 2)} times as fast, unless the script "
-        "itself waits for all ranks in every step. recipe='auto' makes this choice by itself."
+        "itself waits for all ranks in every step. recipe='auto' makes this choice by itself, "
+        "among the options that you do not give."
     )

@@ -27,6 +27,11 @@ def late_job(transfer=FAST, asked=RECIPE, *, multiples=None, **more):
     return job
 
 
+def test_a_job_that_streams_its_segments_keeps_its_peers():
+    assert can_share_peers(method_of("crossover"))
+    assert not can_share_peers(method_of("crossover", stream=2))
+
+
 @pytest.mark.parametrize("name", [n for n in sorted(METHODS) if can_share_peers(method_of(n))])
 def test_one_peer_in_a_running_job_has_the_plans_of_one_segment(name):
     cluster, method = Cluster.grouped(5, 1), method_of(name)
