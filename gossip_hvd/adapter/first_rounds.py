@@ -29,7 +29,7 @@ class FirstRounds:
         self._first: int | None = None
         self._sent: dict[int, int] = {}  # by complete rounds, whenever it has grown
         self._steps: deque[int] = deque(maxlen=ROUNDS)
-        self._chosen_wire: str | None = None
+        self._wire_dtype: str | None = None
 
     def stepping(self, engine: Engine) -> None:
         """Note a step, since a loop may make several rounds for one."""
@@ -47,9 +47,8 @@ class FirstRounds:
         """
         if engine.warming_up:
             return None
-        chosen = engine.tuner.chosen if engine.tuner else None
-        if chosen and chosen.wire_dtype != self._chosen_wire:  # Earlier rounds had other bytes.
-            self._chosen_wire, self._first = chosen.wire_dtype, None
+        if engine.wire_dtype != self._wire_dtype:  # Earlier rounds have sent other bytes.
+            self._wire_dtype, self._first = engine.wire_dtype, None
             self._sent.clear()
             self._waits.clear()
         self._waits.append((since, time.monotonic()))

@@ -483,6 +483,11 @@ class Engine:
         return self.rounds.timing
 
     @property
+    def wire_dtype(self) -> str | None:
+        """The format of gossiped values, as it was given or as the tuner has chosen it."""
+        return self.ctx.wire_dtype
+
+    @property
     def backward(self) -> bool:
         """Whether rounds start during backward; equal on all ranks."""
         return self.rounds.backward

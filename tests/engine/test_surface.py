@@ -32,7 +32,7 @@ SURFACE = {
     "keep_replica_state",
     # What it was given.
     *("method", "timing", "backward", "staleness", "membership", "layout", "memory", "record"),
-    *("cluster", "rank", "node_ranks", "siblings", "device"),
+    *("cluster", "rank", "node_ranks", "siblings", "device", "wire_dtype"),
     # How far it is.
     *("state", "plan", "number", "pending", "reductions", "overdue", "in_step", "in_flight"),
     *("alone", "defers", "weights_pending", "warming_up", "edits", "edited", "unsent_bytes"),

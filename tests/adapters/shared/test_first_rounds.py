@@ -67,6 +67,17 @@ def test_the_line_comes_after_the_first_rounds_with_an_exchange(
     assert ("timing='delayed'" in str(lines[-1])) == ("awc" in method.timings)
 
 
+def test_the_line_counts_only_rounds_with_the_bits_that_auto_has_chosen() -> None:
+    sim, first = Simulation.of_vector(2, Crossover(), 100_000), FirstRounds()
+    for wire_dtype, rounds in (None, ROUNDS - 2), ("float16", ROUNDS):
+        for engine in sim.engines:
+            engine.rounds.retime(engine.method, engine.timing, wire_dtype)
+        for _ in range(rounds):
+            sim.step(lambda node, weights: np.add(weights, 1, out=weights))
+            line = first.waited(sim.engines[0], time.monotonic())
+    assert "each node sends 200 KB in a step" in str(line)
+
+
 @pytest.mark.parametrize(("timing", "start"), [("atc", 0), ("awc", 0), ("atc", 500)])
 def test_the_bytes_are_those_of_a_usual_step_on_a_narrow_wire(timing: str, start: int) -> None:
     sim = Simulation.of_vector(2, Crossover(), 100_000, wire_dtype="int8", timing=timing)
