@@ -289,7 +289,7 @@ def next_after(method: Method | None, timing: str, *, quantized: bool) -> Choice
         return next((row for row in CHOICES if _bits(row.method) < _bits(method)), None)
     if not needs.gossiped or (quantized and (delayed or not needs.late)):
         return None
-    rows = (row for row in CHOICES if "wire_dtype" in row.arguments)
+    rows = (row for row in CHOICES if row.arguments.keys() - {"timing"} == {"wire_dtype"})
     return next(row for row in rows if (row.timing != BACKWARD) == (delayed or quantized))
 
 
