@@ -68,13 +68,17 @@ def _finals(runs: Runs, name: str, figure: str) -> np.ndarray:
     return finals(runs, [case(name, WHOLE, seed) for seed in SEEDS], figure)
 
 
+def _speed_ups(runs: Runs) -> np.ndarray:
+    return _finals(runs, "Horovod", "seconds") / _finals(runs, AUTO, "seconds")
+
+
 def whole_table(runs: Runs) -> str:
     """Return the time and the final accuracy of whole runs."""
     rows = [
         [
             name,
             spread(_finals(runs, name, "seconds"), 0),
-            spread(_finals(runs, "Horovod", "seconds") / _finals(runs, name, "seconds"), 2),
+            spread(_speed_ups(runs), 2) if name == AUTO else "",
             spread(100 * _finals(runs, name, "accuracy"), 2),
             spread(_finals(runs, name, "loss"), 3),
         ]
@@ -95,7 +99,7 @@ def simulated_table() -> str:
 
 def sentence(runs: Runs) -> str:
     """Return README's sentence."""
-    speed_up = np.mean(_finals(runs, "Horovod", "seconds") / _finals(runs, AUTO, "seconds"))
+    speed_up = _speed_ups(runs).mean()
     ours, theirs = (100 * _finals(runs, name, "accuracy").mean() for name in (AUTO, "Horovod"))
     return (
         f"If {NODES} machines on a fast link are [now and then late]"
