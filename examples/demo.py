@@ -40,7 +40,7 @@ from gossip_hvd.rendezvous.launching.hosts import MPIRUN
 EXAMPLE = Path(__file__).with_name(sys.argv[1] if sys.argv[1:] else "torch_digits.py")
 PLOT = Path(__file__).resolve().parents[1] / "build" / "demo.png"
 RANKS = 4
-EPOCHS = 10
+EPOCHS = 7
 MEGABITS, ROUND_TRIP = 10, 1
 EXACT, ADVICE = "all-reduce in fp16", 'recipe="auto"'
 WAYS = {
@@ -103,6 +103,7 @@ def main() -> int:
         f"GOSSIP_HVD_EMULATE_LINK={MEGABITS}mbit,{ROUND_TRIP}ms GOSSIP_HVD_RECIPE=auto "
         "horovodrun -np 4 python train.py\n",
         highlight=False,
+        soft_wrap=True,  # A command that is broken into lines cannot be pasted.
     )
     complaints = judge(found)
     for complaint in complaints:
