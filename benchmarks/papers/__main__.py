@@ -64,6 +64,7 @@ def options() -> argparse.ArgumentParser:
     parser.add_argument(
         "--only", choices=("timed", "untimed"), help="the untimed runs need no idle machine"
     )
+    parser.add_argument("--matching", default="", metavar="TEXT", help="a part of entrants' names")
     where = parser.add_mutually_exclusive_group()
     where.add_argument("--runs", type=Path, default=ROOT / "build" / "papers.jsonl", help="a file")
     where.add_argument("--save", action="store_true", help="store in benchmarks/results/papers")
@@ -87,9 +88,11 @@ def main() -> str | None:
             return f"papers: --trial: {error}"
         launch([trial], file.with_name("papers-trials.jsonl"))
         return None
-    if given.only:
-        cases = (case for name in given.parts for case in PARTS[name].cases())
-        measure([case for case in cases if case.is_timed == (given.only == "timed")], file)
+    if given.only or given.matching:
+        cases = [case for name in given.parts for case in PARTS[name].cases()]
+        if given.only:
+            cases = [case for case in cases if case.is_timed == (given.only == "timed")]
+        measure([case for case in cases if given.matching in case.entrant], file)
         return None
     for name in given.parts:
         measure(PARTS[name].cases(), file)

@@ -19,12 +19,20 @@ from benchmarks.race.saving import ROOT, about
 from benchmarks.testbed import Testbed
 from gossip_hvd.analysis.simulation.problems.fashion import fashion_samples
 from gossip_hvd.analysis.simulation.problems.library import library_samples
+from gossip_hvd.buffer import compiled
 
 SAMPLES = {"images": fashion_samples, "text": library_samples}
 
 CYCLE = {"HOROVOD_CYCLE_TIME": "5"}
 """Milliseconds between two negotiations of Horovod, in runs that sleep. With the default of 1 they
 keep both cores busy, and take a part of a slow link."""
+
+RING = {
+    "OMPI_MCA_coll_tuned_use_dynamic_rules": "1",
+    "OMPI_MCA_coll_tuned_allreduce_algorithm": "4",
+}
+"""Makes Open MPI's all-reduce a ring, as NCCL's is. With its own choice for so small a model,
+Horovod's step on the slow link takes a third longer."""
 
 
 def save_samples(data: str) -> None:
@@ -44,11 +52,14 @@ def launch(cases: Sequence[Case], file: Path) -> None:
     """
     for data in {case.data for case in cases}:
         save_samples(data)
+    compiled.status()  # A machine compiles the C loops once, which is no part of a run.
     case = cases[0]
     entrant = ENTRANTS[case.entrant]
     variables = {} if entrant.gossips else dict(TUNED)
     if not entrant.gossips and (case.sleep or not case.megabits):
         variables |= CYCLE
+    if not entrant.gossips and case.sleep and case.megabits:
+        variables |= RING
     hosts = case.ranks // entrant.node_size if case.megabits else 1
     if not case.megabits:
         variables["GOSSIP_HVD_NODE_SIZE"] = f"{entrant.node_size}"

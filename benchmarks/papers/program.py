@@ -30,8 +30,8 @@ from benchmarks.testbed import Testbed
 
 RANK, SIZE = (int(os.environ[f"OMPI_COMM_WORLD_{name}"]) for name in ("RANK", "SIZE"))
 
-DDP_BUCKETS = 4
-"""As many as DDP's default makes of ResNet-50, so that PowerSGD overlaps with backward."""
+DDP_BUCKETS = 2
+"""The fastest of 1, 2 and 4 for PowerSGD: more buckets overlap better, but add messages."""
 
 
 def stretch_backward(model: nn.Module, stretch: Stretch) -> None:

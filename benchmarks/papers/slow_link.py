@@ -28,14 +28,17 @@ WITHOUT_LINK = {AUTO: INT4}
 
 
 def on_link(name: str) -> Case:
-    """Return the timed run."""
-    return Case(name, SEEDS[0], STEPS, MEGABITS, sleep=SLEEP)
+    """Return the timed run; PowerSGD's is short, since all its later steps take equally long."""
+    steps = TIMED_STEPS if name in POWERSGD else STEPS
+    return Case(name, SEEDS[0], steps, MEGABITS, sleep=SLEEP)
 
 
 def by_seed(name: str) -> list[Case]:
-    """Return a run for each seed; all but the first have no link and no sleep."""
-    further = SEEDS[1:] if name in PYTORCH else ()
-    return [on_link(name), *(Case(WITHOUT_LINK.get(name, name), seed, STEPS) for seed in further)]
+    """Return a whole run for each seed; only the first can have a link and sleep."""
+    if name in KERAS:
+        return [on_link(name)]
+    untimed = [Case(WITHOUT_LINK.get(name, name), seed, STEPS) for seed in SEEDS]
+    return untimed if name in POWERSGD else [on_link(name), *untimed[1:]]
 
 
 def on_text(name: str) -> list[Case]:
@@ -56,14 +59,20 @@ def cases() -> list[Case]:
     """Return all runs."""
     found = []
     for name in PYTORCH:
-        found += [*by_seed(name), *on_text(name), on_fast_link(name)]
+        found += [on_link(name), *by_seed(name), *on_text(name), on_fast_link(name)]
     return [*found, *map(on_link, KERAS), ALONE]
+
+
+def whole_seconds(runs: Runs, name: str) -> float:
+    """Return the time of a whole run on the link; that of a short run is extrapolated."""
+    case = on_link(name)
+    missing_steps = STEPS - case.steps
+    return float(runs[case]["seconds"][-1] + missing_steps * runs[case]["later_step"])
 
 
 def speed_up(runs: Runs, name: str, baseline: str) -> float:
     """Return the time of the baseline's whole run, divided by this entrant's."""
-    theirs, own = (runs[on_link(one)]["seconds"][-1] for one in (baseline, name))
-    return float(theirs / own)
+    return whole_seconds(runs, baseline) / whole_seconds(runs, name)
 
 
 def _against_baseline(own: np.ndarray, theirs: np.ndarray, digits: int) -> str:
@@ -81,10 +90,11 @@ def table(runs: Runs) -> str:
     for name in (*PYTORCH, *KERAS):
         baseline = BASELINE if name in PYTORCH else KERAS[1]
         own, theirs = (100 * finals(runs, by_seed(one), "accuracy") for one in (name, baseline))
+        seconds = f"{whole_seconds(runs, name):.0f}"
         rows.append(
             [
                 f"**{name}**" if name == baseline else name,
-                f"{runs[on_link(name)]['seconds'][-1]:.0f}",
+                seconds if on_link(name).steps == STEPS else f"*{seconds}*",
                 f"{speed_up(runs, name, baseline):.2f}",
                 _against_baseline(own, theirs, 2) if len(own) > 1 else f"{own[0]:.2f}",
                 f"{finals(runs, by_seed(name), 'loss').mean():.3f}",

@@ -49,6 +49,7 @@ def test_a_row_has_the_speed_up_of_whole_runs_and_the_paired_difference_in_accur
 
     table = slow_link.table({case: run_of(case) for case in slow_link.cases()})
     assert f"| {AUTO} | 100 | 4.00 | 82.80 (−0.20 ±0.00) | 0.500 | 250 |" in table
+    assert "| PowerSGD, rank 2 | *488* | 0.82 |" in table, "50 steps in 400 s, and 350 of 250 ms"
 
 
 def test_a_trial_is_described_by_words():
