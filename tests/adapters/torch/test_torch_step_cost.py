@@ -24,6 +24,7 @@ from gossip_hvd.engine import backward
 from gossip_hvd.engine.progress import drive
 from gossip_hvd.errors import NotFiniteError
 from gossip_hvd.methods import Gossip, GossipPGA
+from gossip_hvd.torch.core.reduction import reducers
 from gossip_hvd.torch.core.step.prediction import Predictions
 from gossip_hvd.torch.core.step.step_inputs import StepInputs
 from gossip_hvd.transport.estimator import LinkEstimator
@@ -177,6 +178,36 @@ def test_most_of_half_a_megabyte_leaves_before_backward_ends(rank: Rank) -> None
         model[1:](hidden).square().mean().backward()
         optimizer.step()
     assert unsent[-1] == 2
+
+
+@pytest.mark.slow_link
+@on_ranks([Job(3)])
+def test_a_finished_segment_leaves_before_its_neighbour_and_no_bit_changes(rank: Rank) -> None:
+    def train():
+        """Return how many segments wait for the first layer's gradient, and the weights."""
+
+        def count_unsent(_):
+            early = optimizer.gossip.engine.rounds.early
+            unsent.append(early and len(early.unadmitted))
+
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(*(torch.nn.Linear(90, 90, bias=False) for _ in range(8)))
+        optimizer = distributed(model, torch.optim.AdamW(model.parameters()), progress="hooks")
+        unsent = []
+        for _ in range(5):
+            optimizer.zero_grad()
+            hidden = model[0](torch.full((2, 90), 1.0 + rank.rank))
+            hidden.register_hook(count_unsent)
+            model[1:](hidden).square().mean().backward()
+            torch.nn.utils.clip_grad_norm_(model.parameters(), 1e-4)
+            optimizer.step()
+        return unsent[-1], torch.nn.utils.parameters_to_vector(model.parameters())
+
+    waiting, weights = train()
+    with mock.patch.object(reducers, "_first_names_of_buckets", return_value=set()):
+        waiting_in_whole_bundles, expected = train()
+    assert (waiting, waiting_in_whole_bundles) == (1, 4)
+    assert torch.equal(weights, expected)
 
 
 @pytest.mark.release

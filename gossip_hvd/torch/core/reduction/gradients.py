@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
@@ -98,12 +98,13 @@ class Launched:
 
 
 def bundles_of(
-    named: Sequence[Named], groups: Sequence[Sequence[str]], nbytes: int
+    named: Sequence[Named], groups: Sequence[Sequence[str]], nbytes: int, cuts: Container[str]
 ) -> list[Bundle]:
     """The user's groups, and all other parameters by neighbours of one dtype and device.
 
-    Neighbours share a bundle of about ``nbytes``. Frozen ones are by themselves: they would hold
-    the others back. So is each DTensor, whose gradient PyTorch reduces.
+    Neighbours share a bundle of about ``nbytes``, which is also cut before each parameter that
+    ``cuts`` names. Frozen ones are by themselves: they would hold the others back. So is each
+    DTensor, whose gradient PyTorch reduces.
     """
     sharded = [Bundle([one], sharded=True) for one in named if is_dtensor(one[1])]
     named = [one for one in named if not is_dtensor(one[1])]
@@ -117,7 +118,8 @@ def bundles_of(
         (p.numel() * p.element_size(), (p.dtype, p.device, p.requires_grad)) for _, p in others
     ]
     starts = bucket_starts(tensors, nbytes)
-    bundles += [Bundle(others[a:b]) for a, b in pairwise([*starts, len(others)])]
+    starts += [i for i, (name, _) in enumerate(others) if name in cuts]
+    bundles += [Bundle(others[a:b]) for a, b in pairwise(sorted({*starts, len(others)}))]
     return bundles + sharded
 
 

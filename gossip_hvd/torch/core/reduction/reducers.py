@@ -10,6 +10,8 @@ from typing import Any
 import torch
 
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.buffer.layout import bucket_bytes
+from gossip_hvd.engine.backward import is_worth_predicting
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Calls, Facts
 from gossip_hvd.torch.core.operations.backend import horovod, watched
@@ -36,6 +38,20 @@ class ReductionOptions:
         return {"op": self.op, "prescale_factor": 1.0 / factor, "postscale_factor": factor}
 
 
+def _first_names_of_buckets(model: Model) -> set[str]:
+    """Return the name of the first tensor in each bucket that gossip sends over a slow link.
+
+    A round learns of gradients bundle by bundle. So a bundle that spans two buckets would keep the
+    finished one from leaving until backward has finished the other too.
+    """
+    layout = model.engine.layout
+    if model.batch_bytes or model.method.needs.replicated or not is_worth_predicting(layout):
+        return set()
+    has_one_peer = len(model.engine.cluster.nodes) == 2
+    buckets = layout.buckets(bucket_bytes(layout.nbytes), joins_segments=has_one_peer)
+    return {layout.fields[bucket.start].name for bucket in buckets}
+
+
 class Reducers:
     """The ranks of this node, or all ranks where Horovod averages over the world.
 
@@ -45,6 +61,8 @@ class Reducers:
         sharded: whether PyTorch reduces some of the gradients.
         shard_set: Horovod's set of this site's ranks with the same shards; None if there is one.
         overlaps: whether rounds may start during backward, as soon as gradients are averaged.
+        cuts: the names of parameters that must begin a bundle of gradients. A node of several
+            ranks has none, since its sums may be rounded differently in other bundles.
         prefix: makes operation names unique among optimizers.
         calls: counts the reductions, for the watch.
     """
@@ -62,6 +80,8 @@ class Reducers:
             self._ranks = range(session.world.size)
             self.process_set = horovod.global_process_set
         self.overlaps = model.options.may_overlap(model.method) and not session.stays_alone
+        may_cut = self.overlaps and self.process_set is None
+        self.cuts = _first_names_of_buckets(model) if may_cut else set()
         self.prefix, self.calls = model.key, Calls(f"{model.key} gradients")
         session.watch.activity.calls.add(self.calls)
 

@@ -94,7 +94,7 @@ class NodeReduction:
         self._complete = False  # whether what is in ``grad`` has been reduced
         self.passes = options.backward_passes_per_step
         self._listener = weakref.ref(listener)  # it keeps this
-        self._bundles = bundles_of(named, options.groups, self._bundle_bytes(named))
+        self._bundles = bundles_of(named, options.groups, self._bundle_bytes(named), reducers.cuts)
         self._bundle_of = {id(p): b for b in self._bundles for _, p in b.members}
         self._unhooked = [p for _, p in named]
         self.hooked: dict[int, Any] = {}
