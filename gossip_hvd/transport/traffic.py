@@ -36,9 +36,9 @@ ROUND_TIMEOUT = QUEUE_TIME
 ORDER_TIMEOUT = 2.0
 """The longest such time for later positions of its own round; see ``Traffic.order_timeout``."""
 
-ORDER_PATIENCE = 0.25
-"""That time, as a part of the time which the round's bytes take on the link. With no patience at
-all, four hosts on slow links take 2 to 4 % longer in virtual time."""
+ORDER_TIMEOUT_FRACTION = 0.25
+"""That timeout, as a fraction of the time which the round's bytes take on the link. With a timeout
+of 0, four hosts on slow links take 2 to 4 % longer in virtual time."""
 
 PIECES_PER_WINDOW = 8
 """Messages that fill a link's window: while some travel, the next ones are requested."""
@@ -193,7 +193,8 @@ class Traffic:
             return 0.0
         if not self.link.rate:
             return ORDER_TIMEOUT
-        return min(ORDER_TIMEOUT, self.link.latency + ORDER_PATIENCE * excess / self.link.rate)
+        seconds = ORDER_TIMEOUT_FRACTION * excess / self.link.rate
+        return min(ORDER_TIMEOUT, self.link.latency + seconds)
 
     def is_silent(self, queue: QueueKey, timeout: float) -> bool:
         """Return whether the bytes in flight of a queue's peer have not moved for so long."""
