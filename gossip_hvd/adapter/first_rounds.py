@@ -48,7 +48,9 @@ class FirstRounds:
         if engine.warming_up:
             return None
         if engine.wire_dtype != self._wire_dtype:  # Earlier rounds have sent other bytes.
-            self._wire_dtype, self._first = engine.wire_dtype, None
+            self._wire_dtype = engine.wire_dtype
+            if self._first is not None:  # The tuner changes the format after a round.
+                self._first = engine.number + 1
             self._sent.clear()
             self._waits.clear()
         self._waits.append((since, time.monotonic()))

@@ -188,6 +188,11 @@ class Times(NamedTuple):
     nodes: float = 2
     late: Lateness | None = None
 
+    @classmethod
+    def on_fast_link(cls, late: Lateness, nodes: int, part: float = 1.0) -> Times:
+        """Return the times of a job that waits only for late peers."""
+        return cls(late.compute, 0.0, part, 0.0, 32, nodes=nodes, late=late)
+
     def step(self, choice: Choice, measured: Choice) -> float:
         """Seconds of a step with this choice, if the times were ``measured`` with that one."""
         seconds, latency = self.transfer, self.latency * (1 + (choice.wire_dtype in WIDTHS))

@@ -449,6 +449,11 @@ class Engine:
         """The recent rounds' times without late peers; None if a tuner times the rounds."""
         return None if self.tuner else self._timer.least_wait()
 
+    @property
+    def awaits_tuning(self) -> bool:
+        """Whether ``"auto"`` has yet to make its first choice."""
+        return self.tuner is not None and self.tuner.awaits_review
+
     def gain_of_auto(self, times: RoundTimes) -> str:
         """Say what ``recipe="auto"`` would gain if the link causes this wait; empty if nothing."""
         return gain_of_auto(self.rounds, times)

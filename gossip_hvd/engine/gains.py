@@ -49,7 +49,7 @@ def gain_against_lateness(rounds: RoundRunner, timeline: Timeline) -> str:
         return ""
     timings = method.timings if method.needs.late else (rounds.timing,)
     asked = Choice(AUTO, ctx.wire_dtype, AUTO if can_share_peers(method) else None)
-    times = Times(late.compute, 0.0, 1.0, 0.0, 32, nodes=len(ctx.nodes), late=late)
+    times = Times.on_fast_link(late, len(ctx.nodes))
     best = choose(possible(asked, timings), times)
     now, then = (times.step(one, present) for one in (present, best))
     speedup = times.steps(present) * now / (times.steps(best) * then)

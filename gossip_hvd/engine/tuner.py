@@ -130,6 +130,7 @@ class AutoTuner:
 
     Attributes:
         chosen: None until the first review.
+        awaits_review: whether the job has the first choice only because none was reviewed yet.
         timer: has the times of the last rounds.
     """
 
@@ -153,10 +154,12 @@ class AutoTuner:
         self.times_peers = times_peers
         self._bucket, self._has_named_sparse = 0, False
         self.chosen: Choice | None = None
+        self.awaits_review = False
 
     def use(self, rounds: RoundRunner, chosen: Choice | None) -> None:
         """Go on with this choice, or with the first; all ranks must call with nothing in flight."""
         self._switch(rounds, chosen)
+        self.awaits_review = chosen is None
         self._rounds_to_review = self._interval = TRIAL
         self._reviews_with_room, self._reviews_needed = 0, PROBES_WITH_ROOM
         self._has_returned, self._last_mix = False, -2
@@ -199,6 +202,7 @@ class AutoTuner:
         self._count_round(rounds, number)
         if not self._rounds_to_review:
             yield from _polling(rounds, self._review(rounds))
+            self.awaits_review = False
             self.timer.resume()
 
     @property
@@ -269,7 +273,7 @@ class AutoTuner:
         if _is_long(part * step.waited, step.compute) or self._present != self._choices[0]:
             wanted, times = yield from self._measure_link(rounds, steps, late)
         elif late:
-            times = Times(late.compute, 0.0, part, 0.0, 32, nodes=len(rounds.ctx.nodes), late=late)
+            times = Times.on_fast_link(late, len(rounds.ctx.nodes), part)
             wanted = follow(self._choices, self._present, times)
         else:
             self._keep(rounds, "steps hardly wait for the link")

@@ -36,7 +36,7 @@ SURFACE = {
     # How far it is.
     *("state", "plan", "number", "pending", "reductions", "overdue", "in_step", "in_flight"),
     *("alone", "defers", "weights_pending", "warming_up", "edits", "edited", "unsent_bytes"),
-    *("least_wait", "gain_of_auto", "step_samples", "gain_against_lateness"),
+    *("least_wait", "gain_of_auto", "step_samples", "gain_against_lateness", "awaits_tuning"),
 }
 
 EXCEPTIONS = {"observe/": {"ctx", "scheduler"}}

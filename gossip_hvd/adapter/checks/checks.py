@@ -194,7 +194,8 @@ class Checks:
         if self._speeds is not None:
             if self._on and self._session.script_calls.totals and (model := self._model()):
                 self._recent_steps.stepping(model.counters[0])
-            self._speeds.stepping(self.count)
+            engine = self._engine()
+            self._speeds.stepping(self.count, awaits_tuning=bool(engine and engine.awaits_tuning))
         if reading is not None and self.count >= FIRST:
             self._hyperparameters.stepping(self.count, reading)
 

@@ -154,14 +154,17 @@ class SlowMachines:
         self._nodes = current.sample_weight.nodes
         self._byte_counts: set[int] = set()  # in this window; each exchange makes a new one
         self._shares: Sequence[int] = ()
-        self._gained_nothing = False
+        self._gained_nothing = self._has_untuned_step = False
         self._session, self._send, self._warn = current, send, warn
         self._timer, self._reductions = StepTimer(), 0
         self._heard: dict[int, dict[str, Any]] = {}  # by data rank, since the last verdict
         self._suspect: Sequence[int] = ()  # the data ranks of the last verdict's cause
 
-    def stepping(self, reductions: int) -> None:
-        """The optimizer steps after so many reductions; a tape reports the same step too."""
+    def stepping(self, reductions: int, *, awaits_tuning: bool) -> None:
+        """The optimizer steps after so many reductions; a tape reports the same step too.
+
+        A window with a step before the first choice of ``"auto"`` is not held against the link.
+        """
         weight, before = self._session.sample_weight, self._reductions
         if reductions == before:
             return
@@ -175,6 +178,7 @@ class SlowMachines:
         if is_whole or (weight.nodes, weight.shares) != (self._nodes, self._shares):
             self._start_anew(reductions)
         self._byte_counts.add(self._bytes_sent())
+        self._has_untuned_step |= awaits_tuning
         self._reductions, measured = reductions, self._timer.step()
         (weight.timers.add if self._timer.is_timing else weight.timers.discard)(self._timer)
         if measured:
@@ -193,6 +197,8 @@ class SlowMachines:
             about["arithmetic"] = (now.arithmetic - self._window_began.arithmetic) / steps
             has_several = len(self._byte_counts) >= SEVERAL_EXCHANGES
             about["waiting"] = self._timer.usual_waiting if has_several else measured["waiting"]
+            about["untuned"] = self._has_untuned_step
+            self._has_untuned_step = awaits_tuning  # This step's round is in the next window.
             self._byte_counts.clear()
             self._window_began = now
             self._send(about)
@@ -221,6 +227,7 @@ class SlowMachines:
         arithmetic = max(message["arithmetic"] for message in self._heard.values())
         whole = [[self._heard[rank].get("whole_seconds", 0) for rank in node] for node in nodes]
         waiting = [min(self._heard[rank]["waiting"] for rank in node) for node in nodes]
+        is_untuned = any(message["untuned"] for message in self._heard.values())
         self._heard.clear()
         shares = _shares_of(current.speeds)
         speeds = [n / one.compute_seconds for n, one in zip(shares, current.speeds, strict=True)]
@@ -233,7 +240,7 @@ class SlowMachines:
             names = _names_of(current.speeds)
             if remedy := self._remedy(imbalance, names):
                 self._warn("slow machine", f"{imbalance.verdict(names)} {remedy}")
-        if len(nodes) == 1:
+        if len(nodes) == 1 or is_untuned:
             return
         alone = min(max(node) for node in whole) if all(map(all, whole)) else None
         gain = alone / slowest.compute_seconds if alone else imbalance.achieved

@@ -11,6 +11,7 @@ import pytest
 
 from gossip_hvd.adapter.first_rounds import ROUNDS, FirstRounds, hidden
 from gossip_hvd.engine.state import begin_at
+from gossip_hvd.engine.tuner import TRIAL
 from gossip_hvd.failures.events import Event
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.methods import Crossover, LocalSGD, Method
@@ -67,15 +68,15 @@ def test_the_line_comes_after_the_first_rounds_with_an_exchange(
     assert ("timing='delayed'" in str(lines[-1])) == ("awc" in method.timings)
 
 
-def test_the_line_counts_only_rounds_with_the_bits_that_auto_has_chosen() -> None:
+@pytest.mark.parametrize(("wire_dtype", "sent"), [("float16", "200 KB"), ("int8", "102 KB")])
+def test_the_line_counts_only_rounds_with_the_bits_that_auto_has_chosen(wire_dtype, sent):
     sim, first = Simulation.of_vector(2, Crossover(), 100_000), FirstRounds()
-    for wire_dtype, rounds in (None, ROUNDS - 2), ("float16", ROUNDS):
-        for engine in sim.engines:
+    for done in range(1, TRIAL + ROUNDS + 1):
+        sim.step(lambda node, weights: np.add(weights, 1, out=weights))
+        for engine in sim.engines if done == TRIAL else ():
             engine.rounds.retime(engine.method, engine.timing, wire_dtype)
-        for _ in range(rounds):
-            sim.step(lambda node, weights: np.add(weights, 1, out=weights))
-            line = first.waited(sim.engines[0], time.monotonic())
-    assert "each node sends 200 KB in a step" in str(line)
+        line = first.waited(sim.engines[0], time.monotonic())
+    assert f"each node sends {sent} in a step" in str(line)
 
 
 @pytest.mark.parametrize(("timing", "start"), [("atc", 0), ("awc", 0), ("atc", 500)])

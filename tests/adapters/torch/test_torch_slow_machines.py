@@ -68,6 +68,14 @@ def test_a_slow_link_is_named_with_what_would_pay(me: Rank) -> None:
 
 
 @on_ranks([Job(2)])
+def test_the_link_is_blamed_only_for_steps_after_auto_has_chosen(me: Rank) -> None:
+    with warned(me):
+        train_for_a_minute(me, [1, 1], 7, recipe="auto")
+    with warned(me, "the link makes the job slower"):
+        train_for_a_minute(me, [0.125, 0.125], 0.875, recipe="auto")
+
+
+@on_ranks([Job(2)])
 def test_an_outage_in_every_window_is_no_slow_link(me: Rank) -> None:
     model = mlp()
     with warned(me), paced(1, 1) as pass_step:
