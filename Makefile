@@ -131,7 +131,7 @@ churn: setup  ## train on hosts that are killed, stopped, cut off and come back;
 rough: setup  ## time long links, uneven steps, unequal machines and packet loss; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.rough $(ARGS)
 
-papers: setup  ## train a small ResNet by Horovod and by the papers' methods; takes two hours; needs root; ARGS=
+papers: setup  ## compare whole runs of Horovod, recipe="auto" and the papers' methods; takes hours; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.papers $(ARGS)
 
 headline: setup  ## time whole runs on two hosts, against one machine and rivals; takes hours; needs root; ARGS=
