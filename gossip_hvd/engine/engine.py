@@ -451,7 +451,7 @@ class Engine:
 
     @property
     def awaits_tuning(self) -> bool:
-        """Whether ``"auto"`` has yet to make its first choice."""
+        """Whether ``"auto"`` has yet to complete its first choice."""
         return self.tuner is not None and self.tuner.awaits_review
 
     def gain_of_auto(self, times: RoundTimes) -> str:

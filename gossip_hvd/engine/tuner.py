@@ -53,6 +53,10 @@ TIMED_STEPS = 3
 """Steps before a probe of the link, whose median counts. Only these wait for the GPU, or the
 ``TRIAL`` steps before a review if late peers are timed too."""
 
+URGENT_FACTOR, URGENT_SECONDS = 3.0, 0.5
+"""If every rank waits for more than so many times its computation, and more than so many seconds,
+the recipe reviews after ``TIMED_STEPS`` rounds too: only late peers need ``TRIAL`` to be timed."""
+
 DRIFT = 3.0
 """A review costs nodes that have drifted apart about so many of a step's waits for many peers."""
 
@@ -129,8 +133,8 @@ class AutoTuner:
         cpu_clock: see ``RoundTimer``.
 
     Attributes:
-        chosen: None until the first review.
-        awaits_review: whether the job has the first choice only because none was reviewed yet.
+        chosen: None until the job has made a choice.
+        awaits_review: whether the job has begun without a choice, and has had no full review yet.
         timer: has the times of the last rounds.
     """
 
@@ -203,6 +207,9 @@ class AutoTuner:
         if not self._rounds_to_review:
             yield from _polling(rounds, self._review(rounds))
             self.awaits_review = False
+            self.timer.resume()
+        elif self.awaits_review and self.times_peers and self._rounds == TIMED_STEPS:
+            yield from _polling(rounds, self._review_if_urgent(rounds))
             self.timer.resume()
 
     @property
@@ -293,6 +300,21 @@ class AutoTuner:
         else:
             self._plan_next_review(step.compute + part * step.waited, probe)
 
+    def _review_if_urgent(self, rounds: RoundRunner) -> Steps:
+        """Send fewer bits before the first review, if the rounds until then would take long."""
+        if not self._quantizes:
+            return
+        steps = yield from self._vote_on_steps(rounds)
+        limit = max(URGENT_FACTOR * steps.times.compute, URGENT_SECONDS)
+        if not limit < steps.part * steps.times.waited < math.inf:
+            return
+        wanted, times = yield from self._measure_link(rounds, steps, None)
+        # A delay costs accuracy, and is slow to be taken back, so it waits for the first review.
+        wanted = self._present._replace(wire_dtype=wanted.wire_dtype)
+        if wanted != self._present:
+            yield from rounds.apply_all()
+            self._change(rounds, wanted, times)
+
     def _measure_link(
         self, rounds: RoundRunner, steps: _Steps, late: Lateness | None
     ) -> Generator[Subject, None, tuple[Choice, Times]]:
@@ -306,6 +328,8 @@ class AutoTuner:
         mine = times_of(rounds, steps.times, steps.part, peers.nbytes, sent)
         nbytes, *largest = yield from _vote(rounds, [peers.nbytes, *mine[:-1]])
         times = most = _with_lateness(Times._make([*largest, None]), late)
+        # An urgent choice is provisional, so no dead band protects it from the first review.
+        protected = self._choices[0] if self.awaits_review else self._present
         found: list[float] = []
         for _ in range(CONFIRMING):
             fraction = min(
@@ -317,10 +341,10 @@ class AutoTuner:
                 seconds = yield from dry_run.seconds(self._clock)
             found.append(min(seconds, most.transfer))
             times = most._replace(transfer=found[-1])
-            if follow(self._choices, self._present, times) == self._present:
+            if follow(self._choices, protected, times) == self._present:
                 return self._present, times
         times = most._replace(transfer=median(found))
-        return follow(self._choices, self._present, times), times
+        return follow(self._choices, protected, times), times
 
     def _is_time_for(self, wanted: Choice) -> bool:
         """Count a review that wants this choice; return whether to change to it now."""

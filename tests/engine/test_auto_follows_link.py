@@ -6,7 +6,7 @@ import random
 
 import numpy as np
 import pytest
-from tuned_job import BOTH, TunedJob
+from tuned_job import BOTH, RECIPE, TunedJob
 
 from gossip_hvd.engine import dry_run
 from gossip_hvd.engine.choice import Choice
@@ -46,6 +46,20 @@ def test_it_takes_fewer_bits_before_a_delay_and_names_the_options(transfer, more
     assert typed in job.said[0]
     assert len(job.said) == 1
     assert job.step_seconds() < 0.9 * before
+
+
+def test_on_a_very_slow_link_the_recipe_takes_fewer_bits_early_and_a_delay_only_later():
+    job = TunedJob(1.6, asked=RECIPE, overlaps=False)
+    assert job.train(4).choice == ("backward", "int4")
+    assert "from round 3 on" in job.said[0]
+    assert job.train(TRIAL - 2).choice == ("delayed", "int4")
+    assert TunedJob(0.4, asked=RECIPE).train(TRIAL - 1).choice == DEFAULT
+
+
+@pytest.mark.parametrize("transfer", [1.0, 1.2, 1.4])
+def test_an_early_choice_does_not_change_that_of_the_first_review(transfer):
+    early, late = (TunedJob(transfer, cluster=2, asked=one) for one in (RECIPE, BOTH))
+    assert early.train(TRIAL + 1).choice == late.train(TRIAL + 1).choice
 
 
 def test_nodes_of_different_sizes_change_together_and_keep_the_mean():
