@@ -328,7 +328,7 @@ class AutoTuner:
         mine = times_of(rounds, steps.times, steps.part, peers.nbytes, sent)
         nbytes, *largest = yield from _vote(rounds, [peers.nbytes, *mine[:-1]])
         times = most = _with_lateness(Times._make([*largest, None]), late)
-        # An urgent choice is provisional, so no dead band protects it from the first review.
+        # The dead band of an urgent choice must not keep the first review from adding a delay.
         protected = self._choices[0] if self.awaits_review else self._present
         found: list[float] = []
         for _ in range(CONFIRMING):

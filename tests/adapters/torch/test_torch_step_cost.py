@@ -24,7 +24,6 @@ from gossip_hvd.engine import backward
 from gossip_hvd.engine.progress import drive
 from gossip_hvd.errors import NotFiniteError
 from gossip_hvd.methods import Gossip, GossipPGA
-from gossip_hvd.torch.core.reduction import reducers
 from gossip_hvd.torch.core.step.prediction import Predictions
 from gossip_hvd.torch.core.step.step_inputs import StepInputs
 from gossip_hvd.transport.estimator import LinkEstimator
@@ -182,8 +181,8 @@ def test_most_of_half_a_megabyte_leaves_before_backward_ends(rank: Rank) -> None
 
 @pytest.mark.slow_link
 @on_ranks([Job(3)])
-def test_a_finished_segment_leaves_before_its_neighbour_and_no_bit_changes(rank: Rank) -> None:
-    def train():
+def test_under_auto_a_finished_segment_leaves_before_its_neighbour(rank: Rank) -> None:
+    def train(**options):
         """Return how many segments wait for the first layer's gradient, and the weights."""
 
         def count_unsent(_):
@@ -192,7 +191,8 @@ def test_a_finished_segment_leaves_before_its_neighbour_and_no_bit_changes(rank:
 
         torch.manual_seed(0)
         model = torch.nn.Sequential(*(torch.nn.Linear(90, 90, bias=False) for _ in range(8)))
-        optimizer = distributed(model, torch.optim.AdamW(model.parameters()), progress="hooks")
+        plain = torch.optim.AdamW(model.parameters())
+        optimizer = distributed(model, plain, progress="hooks", **options)
         unsent = []
         for _ in range(5):
             optimizer.zero_grad()
@@ -203,9 +203,8 @@ def test_a_finished_segment_leaves_before_its_neighbour_and_no_bit_changes(rank:
             optimizer.step()
         return unsent[-1], torch.nn.utils.parameters_to_vector(model.parameters())
 
-    waiting, weights = train()
-    with mock.patch.object(reducers, "_first_names_of_buckets", return_value=set()):
-        waiting_in_whole_bundles, expected = train()
+    waiting, weights = train(recipe="auto", wire_dtype="float16")
+    waiting_in_whole_bundles, expected = train(wire_dtype="float16")
     assert (waiting, waiting_in_whole_bundles) == (1, 4)
     assert torch.equal(weights, expected)
 

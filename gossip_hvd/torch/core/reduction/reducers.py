@@ -61,8 +61,9 @@ class Reducers:
         sharded: whether PyTorch reduces some of the gradients.
         shard_set: Horovod's set of this site's ranks with the same shards; None if there is one.
         overlaps: whether rounds may start during backward, as soon as gradients are averaged.
-        cuts: the names of parameters that must begin a bundle of gradients. A node of several
-            ranks has none, since its sums may be rounded differently in other bundles.
+        cuts: the names of parameters that must begin a bundle of gradients. Only
+            ``recipe="auto"`` has any, since other bundles change which gradients of a spike are
+            predicted; and only on a node of one rank, where a bundle costs no all-reduce.
         prefix: makes operation names unique among optimizers.
         calls: counts the reductions, for the watch.
     """
@@ -80,7 +81,7 @@ class Reducers:
             self._ranks = range(session.world.size)
             self.process_set = horovod.global_process_set
         self.overlaps = model.options.may_overlap(model.method) and not session.stays_alone
-        may_cut = self.overlaps and self.process_set is None
+        may_cut = model.options.is_auto_recipe and self.overlaps and self.process_set is None
         self.cuts = _first_names_of_buckets(model) if may_cut else set()
         self.prefix, self.calls = model.key, Calls(f"{model.key} gradients")
         session.watch.activity.calls.add(self.calls)
