@@ -29,7 +29,7 @@ class FirstRounds:
         self._first: int | None = None
         self._sent: dict[int, int] = {}  # by complete rounds, whenever it has grown
         self._steps: deque[int] = deque(maxlen=ROUNDS)
-        self._wire_dtype: str | None = None
+        self._options: tuple[str, str | None] | None = None
 
     def stepping(self, engine: Engine) -> None:
         """Note a step, since a loop may make several rounds for one."""
@@ -47,9 +47,10 @@ class FirstRounds:
         """
         if engine.warming_up:
             return None
-        if engine.wire_dtype != self._wire_dtype:  # Earlier rounds have sent other bytes.
-            self._wire_dtype = engine.wire_dtype
-            if self._first is not None:  # The tuner changes the format after a round.
+        options = engine.timing, engine.wire_dtype
+        if options != self._options:  # Earlier rounds had other bytes or waits.
+            self._options = options
+            if self._first is not None:  # The tuner changes the options after a round.
                 self._first = engine.number + 1
             self._sent.clear()
             self._waits.clear()

@@ -79,6 +79,17 @@ def test_the_line_counts_only_rounds_with_the_bits_that_auto_has_chosen(wire_dty
     assert f"each node sends {sent} in a step" in str(line)
 
 
+def test_the_line_waits_for_enough_rounds_with_the_timing_that_auto_has_chosen():
+    sim, first, lines = Simulation.of_vector(2, Crossover(), 1000), FirstRounds(), []
+    for done in range(1, TRIAL + ROUNDS + 1):
+        sim.step(lambda node, weights: np.add(weights, 1, out=weights))
+        for engine in sim.engines if done == TRIAL else ():
+            engine.rounds.retime(engine.method, "awc", None)
+        lines.append(first.waited(sim.engines[0], time.monotonic()))
+    assert lines[-1]
+    assert not any(lines[:-1])
+
+
 @pytest.mark.parametrize(("timing", "start"), [("atc", 0), ("awc", 0), ("atc", 500)])
 def test_the_bytes_are_those_of_a_usual_step_on_a_narrow_wire(timing: str, start: int) -> None:
     sim = Simulation.of_vector(2, Crossover(), 100_000, wire_dtype="int8", timing=timing)
