@@ -53,7 +53,7 @@ def sentence(runs: Runs) -> str:
     speed_ups = [speed_up(runs, name) for name in papers]
     return (
         "[At equal bits](docs/reference/results.md#the-papers-methods-against-horovod), the "
-        f"papers' methods train a small ResNet on {RANKS} hosts with a slow link "
+        "papers' methods train that ResNet "
         f"{min(speed_ups):.1f} to {max(speed_ups):.1f} times as fast as Horovod.\n"
     )
 

@@ -5,26 +5,24 @@ import json
 import pytest
 
 from benchmarks.papers import __main__ as command
-from benchmarks.papers import late_machines, launch, methods, slow_link
+from benchmarks.papers import launch, slow_link
 from benchmarks.papers.cases import Case, read_runs, times_of
 from benchmarks.papers.entrants import AUTO, INT4, MODEL_BYTES
 from benchmarks.race.saving import ROOT
 from tools.tables import outdated
-
-PUBLISHED = late_machines, methods
 
 
 @pytest.mark.prose
 def test_the_pages_show_the_stored_runs():
     assert not outdated(command.TABLES), "run: make results ARGS=--only"
     pages = (ROOT / "README.md").read_text() + (ROOT / "docs/reference/results.md").read_text()
-    names = [name for part in PUBLISHED for name in part.TABLES]
+    names = [name for part in command.PARTS.values() for name in part.TABLES]
     assert [name for name in names if pages.count(f"<!-- table: {name} -->") != 1] == []
 
 
 def test_each_case_has_one_run_on_a_clean_commit():
     runs = read_runs()
-    assert {*runs} == {case for part in PUBLISHED for case in part.cases()}
+    assert {*runs} == {case for part in command.PARTS.values() for case in part.cases()}
     assert {len(run["about"]["commit"]) for run in runs.values()} == {12}
 
 
