@@ -76,11 +76,22 @@ if ours:
 # Only now, since gossip_hvd makes its settings before MPI starts.
 from mpi4py import MPI  # noqa: E402
 
-if me.arguments.library == "horovod-parallel":  # Open MPI hangs if both ends open them at once.
-    from gossip_hvd.failures.waits import Facts, Wait
-    from gossip_hvd.transport.mpi.paths import open_connections
 
-    open_connections(MPI, MPI.COMM_WORLD, Wait(Facts("the connections", ())))
+def open_striped_connections(comm: MPI.Comm) -> None:
+    """Let the lower rank of each pair open all its connections, by one large message.
+
+    Open MPI can hang if both ends open them at once. With the baseline's settings, small messages
+    would open only the first one.
+    """
+    message = np.zeros(CONNECTIONS << 20, np.uint8)
+    for peer in range(comm.rank):
+        comm.Recv(message, peer)
+    for peer in range(comm.rank + 1, comm.size):
+        comm.Send(message, peer)
+
+
+if me.arguments.library == "horovod-parallel":
+    open_striped_connections(MPI.COMM_WORLD)
 world = MPI.COMM_WORLD.Dup()
 if library == "horovod":
     import horovod.torch as hvd
