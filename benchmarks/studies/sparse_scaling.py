@@ -116,8 +116,7 @@ class ScalingStudy:
             length = min(goal, self._lengths(found, nodes)[-1])
             losses = self._losses(found, SPARSE, nodes, length)
             lead = difference_of(self._losses(found, ALLREDUCE, nodes), losses)
-            more = f" Multiple of steps needed: {self.steps_needed(found, nodes)}."
-            findings.append(finding_of(claim, f"all-reduce − sparse at {length:g} ×", lead, more))
+            findings.append(finding_of(claim, f"all-reduce − sparse at {length:g} ×", lead))
         for fewer, nodes in itertools.pairwise(GOALS):
             gain = difference_of(*(self._losses(found, SPARSE, n) for n in (fewer, nodes)))
             claim = f"In equal steps {nodes} nodes reach a lower loss than {fewer}."
@@ -138,9 +137,9 @@ class ScalingStudy:
         return Finding(claim, verdict, f"Losses of all-reduce and sparse: {'; '.join(rows)}.")
 
     def table(self, found: Found) -> list[Sequence[str]]:
-        """The loss of every seed, and the steps that one machine alone needs for it."""
+        """The loss of every seed, and the steps that one machine and the recipe need for it."""
         rows: list[Sequence[str]] = [
-            ("rule", "nodes", "steps", "test loss of each seed", "one machine needs")
+            ("rule", "nodes", "steps", "loss of each seed", "one machine needs", "sparse needs")
         ]
         runs = [(ALLREDUCE, 1, length) for length in ALONE]
         runs += [(rule, nodes, 1) for rule in (ALLREDUCE, EARLIER) for nodes in GOALS]
@@ -148,8 +147,10 @@ class ScalingStudy:
         for rule, nodes, length in runs:
             if losses := self._losses(found, rule, nodes, length):
                 alone = self.speed_up(found, rule, nodes) if length == 1 and nodes > 1 else ""
+                sparse = self.steps_needed(found, nodes) if rule == ALLREDUCE and nodes > 1 else ""
                 each = ", ".join(f"{loss:.3f}" for loss in losses)
-                rows.append((rule, f"{nodes}", f"{round(length * self.steps)}", each, alone))
+                steps = round(length * self.steps)
+                rows.append((rule, f"{nodes}", f"{steps}", each, alone, sparse))
         return rows
 
     def plot(self, found: Found, path: Path) -> None:

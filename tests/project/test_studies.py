@@ -144,6 +144,7 @@ def test_the_study_of_machines_interpolates_the_steps() -> None:
         found[keys[0]] = {"loss": 20 - np.log(run["steps"] * run["batch"] / wasted[run["nodes"]])}
     needed = [study.steps_needed(found, nodes) for nodes in (2, 4, 8, 16)]
     assert needed == ["at most 1", "1.10", "1.60", "more than 2.55"]
+    assert [row[-1] for row in study.table(found)[1:] if row[-1]] == needed
     assert study.speed_up(found, "sparse", 8) == "5.00"
     verdicts = [one.verdict for one in study.findings(found)]
     assert verdicts == ["held"] * 2 + ["refuted"] * 2 + ["held"] * 4
