@@ -126,7 +126,7 @@ def headline() -> str:
     return (
         f"Two simulated machines with {TASKS[FINE_TUNING].megabits} Mbit/s and {ROUND_TRIP} ms "
         f"between them fine-tune distilgpt2, which has {whole[0].run['weights'] / 1e6:.0f} million "
-        f"weights, **{speedup(lora):.1f} times as fast as one machine with LoRA, and "
+        f"weights, **faster than one machine: {speedup(lora):.1f} times with LoRA, and "
         f"{speedup(whole):.1f} times with all weights** "
         "([figures and losses](docs/reference/results.md#one-configuration-on-two-hosts)).\n"
     )

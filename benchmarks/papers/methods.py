@@ -52,8 +52,8 @@ def sentence(runs: Runs) -> str:
     papers = "Crossover-SGD", "Gossip-PGA", "Gossip-AGA", "GossipGraD"
     speed_ups = [speed_up(runs, name) for name in papers]
     return (
-        "[At equal bits](docs/reference/results.md#the-papers-methods-against-horovod), the "
-        "papers' methods train that ResNet "
+        "[When all send float32](docs/reference/results.md#the-papers-methods-against-horovod), "
+        "the papers' methods with their defaults train that ResNet "
         f"{min(speed_ups):.1f} to {max(speed_ups):.1f} times as fast as Horovod.\n"
     )
 

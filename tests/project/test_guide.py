@@ -38,8 +38,8 @@ def follow(tmp_path, monkeypatch):
     """Save a page's script, and type its commands; ``mpirun`` allows a warm start."""
     monkeypatch.chdir(tmp_path)
 
-    def follow(page, script=None, launcher="mpirun"):
-        (tmp_path / "train.py").write_text(script or first_block(page, "python"), encoding="utf-8")
+    def follow(page, launcher="mpirun"):
+        (tmp_path / "train.py").write_text(first_block(page, "python"), encoding="utf-8")
         printed = ""
         for command in first_block(page, "sh").splitlines():
             name, value, ranks, arguments = re.fullmatch(
@@ -79,9 +79,8 @@ def test_a_framework_learns_and_saves_the_merged_model(follow, tmp_path, page, s
 
 @pytest.mark.extended
 def test_one_option_sends_fewer_bits_on_a_slow_link(follow):
-    old, new = (line[1:] for line in first_block("fast.md", "diff").splitlines())
-    printed = follow("fast.md", first_block("pytorch.md", "python").replace(old, new))
-    assert numbers_after("accuracy", printed)[-1] > 80
+    first, *_, last = numbers_after("loss", follow("fast.md"))
+    assert last < first / 3
 
 
 @pytest.mark.extended
