@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any, get_args
 
 import pytest
@@ -252,10 +252,10 @@ def test_plan_advises_one_peer_against_stragglers_only(capsys, monkeypatch) -> N
     assert not any(row.segments for row in suitable(16))
 
 
-def test_the_overhead_of_a_step_is_what_a_hidden_link_leaves() -> None:
-    rows = load("steps-4")["rows"]
-    hidden = [row for row in rows if row["runner"] == "awc-8" and row["point"][0] != 50]
-    overhead = fmean(row["step"] - row["point"][1] for row in hidden)
+def test_the_overhead_of_a_step_is_what_attach_adds_on_a_fast_link() -> None:
+    rows = {row["title"]: row for row in load("step-cost")["rows"]}
+    small = rows["ResNet, 5.9 MB"], rows["BERT, 2.8 MB"]
+    overhead = fmean(median(row["attach"]) - median(row["alone"]) for row in small)
     assert round(overhead, 2) == STEP_OVERHEAD
 
 
