@@ -11,7 +11,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from typing import Any
 
@@ -22,6 +22,19 @@ UNDER_RUN = "GOSSIP_HVD_RUN_DIR"
 """The variable that is set in a program which ``gossip_hvd run`` has started."""
 
 log = logging.getLogger("gossip_hvd")
+
+
+def inform(text: str) -> None:
+    """A line that users should see: by the log if that records it, and otherwise on stderr.
+
+    Many libraries give the root logger a handler and leave its level at ``WARNING``. That is no
+    wish for silence; only a setting of our own logger is.
+    """
+    handlers = _handlers_of(logging.INFO)
+    if any(not isinstance(handler, logging.NullHandler) for handler in handlers):
+        log.info("gossip_hvd: %s", text)
+    elif log.level <= logging.INFO and log.propagate:
+        say(f"gossip_hvd: {text}\n")
 
 
 def warn(text: str) -> None:
@@ -141,14 +154,15 @@ def _reaches_stderr(level: int) -> bool:
         return False
     if not log.hasHandlers():
         return is_real_stderr(sys.stderr)  # Python's last resort
-    found: logging.Logger | None = log
+    return any(is_real_stderr(getattr(one, "stream", None)) for one in _handlers_of(level))
+
+
+def _handlers_of(level: int) -> Iterator[logging.Handler]:
+    """The handlers that get what is logged at a level."""
+    found = log if log.isEnabledFor(level) else None
     while found is not None:
-        for handler in found.handlers:
-            stream = getattr(handler, "stream", None)
-            if handler.level <= level and is_real_stderr(stream):
-                return True
+        yield from (handler for handler in found.handlers if handler.level <= level)
         found = found.parent if found.propagate else None
-    return False
 
 
 def _within(seconds: float, function: Callable[[], None]) -> None:

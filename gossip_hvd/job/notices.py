@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from gossip_hvd.advice import either, name_of
-from gossip_hvd.failures.output import say
+from gossip_hvd.failures.output import inform
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.rendezvous.run_folder import current_run
@@ -155,17 +155,9 @@ class Notices:
             self.tells(sentence)
 
     def tells(self, sentence: str) -> None:
-        """Print a line on rank 0, also if logging is not configured.
-
-        Python shows only warnings then, so the line goes to stderr, unless the logger
-        ``gossip_hvd`` has a higher level.
-        """
-        if self._rank:
-            return
-        if log.hasHandlers():
-            log.info("gossip_hvd: %s", sentence)
-        elif log.level <= logging.INFO:
-            say(f"gossip_hvd: {sentence}\n")
+        """Show a line on rank 0, unless the user has turned the logger ``gossip_hvd`` down."""
+        if not self._rank:
+            inform(sentence)
 
     def uneven(self, cluster: Cluster, method: Method) -> None:
         """Warn that nodes of different sizes count the same with an optimizer such as Adam.
