@@ -8,11 +8,11 @@ from typing import Any
 
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.advice import either
-from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.engine.chunks import narrow_slots
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import BACKWARD, GRADIENTS, MOMENTUM, WEIGHTS
+from gossip_hvd.methods.recipes import AUTO
 
 COMPRESSORS = {"NoneCompressor": "none", "FP16Compressor": "fp16"}
 """Horovod has these classes once for each framework."""
@@ -154,7 +154,7 @@ def of_horovod(
         what = "the gossip rounds" if halved else "what is sent between nodes"
         advice = _width_of_means(method)
         if needs.gossiped:
-            advice = "wire_dtype does, for example wire_dtype='bfloat16'"
+            advice = "wire_dtype does, and recipe='auto' chooses it by the link"
         yield f"compression {given.compression} does not shrink {what} with {name}: {advice}."
     for argument in given.ignored:
         yield f"{argument} has no effect: gradients are averaged on the device that has them."

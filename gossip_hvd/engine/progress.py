@@ -61,9 +61,11 @@ class Progress(Protocol):
     Attributes:
         continuous: whether it also polls while the program waits for something else, such as a
             collective. Only then may a step leave its sends to it: a receiver might never get them.
+        cpu_seconds: the processor time that a thread of its own has spent on polls.
     """
 
     continuous: bool
+    cpu_seconds: float
 
     def take(self, flight: Polled) -> None:
         """Poll ``flight`` from now on."""
@@ -85,6 +87,7 @@ class CallerProgress:
     """Polls a flight when the caller asks whether it has arrived, for example from a hook."""
 
     continuous = False
+    cpu_seconds = 0.0
 
     def take(self, flight: Polled) -> None:
         """Do nothing: ``arrived`` polls the flight."""
@@ -122,6 +125,7 @@ class ThreadProgress:
     """
 
     continuous = True
+    cpu_seconds = 0.0
 
     def __init__(self) -> None:
         self._flights: list[Polled] = []
@@ -189,9 +193,10 @@ class ThreadProgress:
                     ]
                     if not self._flights:
                         return
+            polled = time.thread_time() - cpu_time
+            self.cpu_seconds += polled
             # It always sleeps, so that the program gets the lock; a long pause is that sleep.
             if not pause or self._woken.is_set():
-                polled = time.thread_time() - cpu_time
                 time.sleep(max(LONGEST_PAUSE - polled, SHORTEST_PAUSE))
             if pause and not self._closed:
                 self._woken.wait(pause)

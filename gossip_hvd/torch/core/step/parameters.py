@@ -20,12 +20,12 @@ from gossip_hvd.buffer.blocks import (
 )
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.backward import is_worth_predicting, why_it_blocks
-from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.agreement import gather_values, require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods.plan import BACKWARD
+from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.device_memory import NodeGroup, memory_for
 from gossip_hvd.torch.core.device.footprint import check_memory

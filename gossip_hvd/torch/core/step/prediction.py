@@ -30,8 +30,8 @@ from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.backward import SPIKE
-from gossip_hvd.engine.choice import AUTO
 from gossip_hvd.methods import Method
+from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.profiling import PREDICT, in_range
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, flat
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
