@@ -16,12 +16,15 @@ from gossip_hvd.topology.nodes import Cluster
 log = logging.getLogger("gossip_hvd")
 
 TIMING_EFFECTS = {
-    "blocking": "makes the step wait",
-    "backward": "overlaps with the backward pass",
-    "delayed": "overlaps with the next step",
-    "auto": "is measured in the first rounds, to choose how it overlaps with computation",
+    "blocking": "Steps wait for each exchange",
+    "backward": "Exchanges overlap with backward",
+    "delayed": "Exchanges overlap with the next step",
+    "auto": "The job times its steps to choose how they exchange",
 }
-"""What the first line of a run says that exchanges do under each timing."""
+"""What the first line of a run says of each timing."""
+
+OWN_WEIGHTS = "Each node has its own weights; pass method='allreduce' to keep them equal."
+"""What the first line adds for a script that has chosen no method."""
 
 
 def one_node(ranks: int) -> str:
@@ -87,6 +90,7 @@ class Notices:
         self._described = self._weighed = False
         self._remedy = ""
         self._asked: set[str] = set()
+        self._reasons: set[str] = set()
         self._warned_of_rank_0 = False
         self._first: tuple[int, int] | None = None
 
@@ -127,26 +131,26 @@ class Notices:
         if self._begun or self._rank or self._nodes == 1:
             return
         self._begun = True
-        reason = f", since {start.reason}" if start.reason else ""
-        timing = plain_name(start.timing)
-        line = (
-            f"training starts on {self._nodes} nodes with method {start.method!r}. Any exchange "
-            f"between nodes {TIMING_EFFECTS[timing]} (timing {timing!r}{reason}). The result "
-            "depends on the number of nodes, so tune hyperparameters on as many as you will use. "
-            f"{start.note}"
-        ).rstrip()
-        if not start.chosen:
-            line += (
-                " This is the default method: each node has its own weights, and averages them "
-                "with those of other nodes after every step. To keep the weights of all nodes "
-                "equal, as Horovod and DDP do, pass method='allreduce'."
-            )
+        how = TIMING_EFFECTS[plain_name(start.timing)]
+        sentences = (
+            f"training starts on {self._nodes} nodes with method {start.method!r}.",
+            f"{how}, since {start.reason}." if start.reason else f"{how}.",
+            start.note,
+            "" if start.chosen else OWN_WEIGHTS,
+        )
+        line = " ".join(filter(None, sentences))
         if current_run() and start.chosen:
             return  # ``run`` names the method in its own lines.
         if start.loud:
             log.warning("gossip_hvd: %s", line)
         else:
             self.tells(line)
+
+    def cannot_overlap(self, reason: str) -> None:
+        """Tell why ``"auto"`` cannot choose backward timing; once for each reason."""
+        if self._nodes > 1 and reason not in self._reasons:
+            self._reasons.add(reason)
+            self.tells(f"exchanges do not overlap with backward, since {reason}.")
 
     def describes(self, sentence: str) -> None:
         """Tell how the first rounds of the first model went."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from unittest import mock
 
 import pytest
 import torch
@@ -11,6 +12,8 @@ from rank import Rank
 from ranks import Job, on_ranks
 from test_torch_backward import STEPS, Run, groups
 
+import gossip_hvd.torch as hvd
+from gossip_hvd.job.notices import Notices
 from gossip_hvd.methods import Crossover
 from gossip_hvd.torch.core.step.prediction import why_unpredicted
 from gossip_hvd.torch.large_batch import LARS
@@ -51,6 +54,11 @@ class Noisy(LAMB):
         return w.grad + torch.randn_like(w)
 
 
+class RarelyAveraging(LAMB):
+    def gradient(self, w):
+        return hvd.allreduce(w.grad) if self.steps == 3 else w.grad
+
+
 class WithHistory(LAMB):
     def __init__(self, parameters):
         super().__init__(parameters)
@@ -82,11 +90,32 @@ def test_steps_of_whole_tensors_are_predicted_to_the_bit(rank: Rank) -> None:
 
 
 @on_ranks([Job(2)])
-def test_they_are_predicted_on_a_gpu(rank: Rank) -> None:
-    with a_card() as device:
-        runs = [Run(rank, lars, device=device, timing=one).train() for one in ("auto", "atc")]
-        assert runs[0].early == [False] + [True] * (STEPS - 1)
-        assert torch.equal(runs[0].weights(), runs[1].weights())
+def test_on_a_gpu_no_step_runs_on_copies(rank: Rank) -> None:
+    with a_card() as device, mock.patch.object(Notices, "cannot_overlap") as told:
+        run = Run(rank, LAMB, device=device, timing="auto").train()
+    assert run.optimizer.gossip._training.parameters.early is None
+    assert not any(run.early)
+    told.assert_called_once_with("on a GPU only steps of SGD, Adam and AdamW are predicted")
+
+
+@on_ranks([Job(2)])
+def test_a_step_that_communicates_is_never_repeated(rank: Rank) -> None:
+    with mock.patch.object(Notices, "cannot_overlap") as told:
+        with mock.patch.object(hvd, "allreduce", wraps=hvd.allreduce) as calls:
+            run = Run(rank, RarelyAveraging, timing="auto", weight_copies=()).train()
+        assert calls.call_count == len([*run.model.parameters()])
+        assert not any(run.early)
+    assert "RarelyAveraging.step uses 'hvd'" in told.call_args.args[0]
+
+
+def test_the_reason_is_told_once(caplog: pytest.LogCaptureFixture) -> None:
+    notices = Notices(rank=0, nodes=2)
+    with caplog.at_level("INFO", "gossip_hvd"):
+        for _ in range(2):
+            notices.cannot_overlap("it cannot")
+    assert caplog.messages == [
+        "gossip_hvd: exchanges do not overlap with backward, since it cannot."
+    ]
 
 
 @on_ranks([Job(2)])

@@ -495,10 +495,10 @@ def test_the_first_line_says_which_timing_a_run_has_and_why(rank: Rank) -> None:
 
     log, handler = logging.getLogger("gossip_hvd"), Lines()
     for arguments, timing, words in (
-        ({}, "backward", "(timing 'backward')"),
-        ({"timing": "delayed"}, "awc", "(timing 'delayed')"),
-        ({"make": torch.optim.RMSprop}, "atc", "'blocking', since only steps of SGD"),
-        ({"method": "sgp", "timing": "backward"}, "atc", "'blocking', since what method 'sgp'"),
+        ({}, "backward", "overlap with backward."),
+        ({"timing": "delayed"}, "awc", "overlap with the next step."),
+        ({"make": torch.optim.RMSprop}, "atc", "each exchange, since only steps of SGD"),
+        ({"method": "sgp", "timing": "backward"}, "atc", "each exchange, since what method 'sgp'"),
     ):
         lines = []
         hvd.init(node_size=1)

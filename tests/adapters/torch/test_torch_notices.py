@@ -17,7 +17,7 @@ import gossip_hvd.torch as hvd
 
 pytestmark = pytest.mark.large_model
 
-NEVER, DECIDES = "were never made one model", "depends on the number of nodes"
+NEVER, DECIDES = "were never made one model", "training starts on"
 
 UNCHANGED = """
 import torch
@@ -142,7 +142,7 @@ def test_rank_0_says_once_that_replicas_were_never_merged(me: Rank) -> None:
 
 
 @on_ranks([Job(2), Job(2, "node", 2)], bare=True)
-def test_rank_0_says_once_what_decides_the_result(me: Rank) -> None:
+def test_rank_0_says_in_one_short_line_what_trains_and_how(me: Rank) -> None:
     for options in ({}, {"method": "crossover", "timing": "awc"}):
         with logged() as lines:
             hvd.init(node_size=me.job.node_size)
@@ -153,7 +153,8 @@ def test_rank_0_says_once_what_decides_the_result(me: Rank) -> None:
         assert len(found) == int(me.rank == 0 and len(me.nodes) > 1), lines
         for level, line in found:
             assert "training starts on 2 nodes with method 'crossover'" in line
-            assert ("delayed" if options else "backward") in line
+            assert ("with the next step" if options else "with backward") in line
+            assert len(line) < 180
             assert level == ("INFO" if options else "WARNING")
             assert ("allreduce" in line) == (not options)
 
@@ -194,4 +195,4 @@ def test_the_first_line_names_a_fallback_also_if_a_method_is_chosen(level) -> No
     assert done.code == 0, done.text
     lines = [line for line in done.err.splitlines() if DECIDES in line]
     assert len(lines) == (0 if level else 1), done.text
-    assert all("timing 'blocking', since" in line and "RMSprop" in line for line in lines)
+    assert all("wait for each exchange, since" in line and "RMSprop" in line for line in lines)

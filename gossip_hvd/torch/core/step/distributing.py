@@ -12,6 +12,7 @@ import torch
 from gossip_hvd.adapter.options import choose
 from gossip_hvd.advice import advise_for_attach, either
 from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.collector import collector_paused
 from gossip_hvd.job import session
@@ -21,6 +22,7 @@ from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.reduction.gradients import Named
 from gossip_hvd.torch.core.reduction.reducers import ReductionOptions
+from gossip_hvd.torch.core.step.predicted_tensors import why_no_stand_in
 from gossip_hvd.torch.core.step.prediction import why_unpredicted
 from gossip_hvd.torch.core.step.torch_front import TorchGossip
 
@@ -42,8 +44,10 @@ def distribute(
     current = session.current()
     advise_for_attach(reduction.as_ddp)
     stop_watching()
-    blocks = partial(why_unpredicted, type(optimizer), options.get("timing"))
-    chosen, engine, start = choose(method, options, blocks, segments)
+    blocks = partial(_why_no_overlap, type(optimizer), [p for _, p in named])
+    chosen, engine, start = choose(
+        method, options, partial(blocks, options.get("timing")), segments
+    )
     _refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))
     _refuse_ascent(optimizer, chosen)
     if type(optimizer).__name__ != "SGD":
@@ -53,7 +57,21 @@ def distribute(
             current, optimizer, named, reduction, engine, chosen, segments, offered, weight_copies
         )
     current.notices.begins(start)
+    if start.timing == "auto" and not why_it_blocks(chosen) and (why := blocks("auto", chosen)):
+        current.notices.cannot_overlap(why)
     return gossip
+
+
+def _why_no_overlap(
+    kind: type[torch.optim.Optimizer],
+    parameters: Sequence[torch.Tensor],
+    timing: str | None,
+    method: Method,
+) -> str:
+    """Why the optimizer's steps cannot overlap with backward; empty if they can."""
+    if method.needs.replicated:
+        return ""
+    return why_no_stand_in(kind, parameters) or why_unpredicted(kind, timing, method)
 
 
 def require_plain(optimizer: torch.optim.Optimizer) -> None:

@@ -2,7 +2,8 @@
 
 Nothing here knows a formula. The optimizer's own ``step`` runs on a stand-in, which has copies of
 one whole tensor, of its gradient and state, and of the optimizer's plain attributes. So it can
-reach nothing of the real optimizer, and a step that needs more raises an error.
+reach nothing of the real optimizer, and a step that needs more raises an error. A step that reaches
+other parts of the program (``step_effects``), or whose tensors are on a GPU, does not get here.
 
 Whether the result is right is found out as for every prediction: the first step is not predicted,
 and each step is compared with the stand-in's on a few tensors, other ones each time.
@@ -17,14 +18,14 @@ from typing import Any
 
 import torch
 
-from gossip_hvd.buffer.device import joined
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, flat, whole
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
 from gossip_hvd.torch.core.step.predicted_step import Inputs
 from gossip_hvd.torch.core.step.prediction import PREDICTED, PROBED, VALUES, Predictions
-from gossip_hvd.torch.core.step.ready import ChunkContent
+from gossip_hvd.torch.core.step.step_effects import outside_name
 
 PLAIN = int, float, complex, str, torch.dtype, torch.device, type(None)
 
@@ -34,10 +35,25 @@ OF_ALL_TENSORS = "params", "param_names"
 NOT_WHOLE = "this optimizer's steps are predicted only for whole tensors without weight copies"
 
 
+def why_no_stand_in(kind: type[torch.optim.Optimizer], parameters: Sequence[torch.Tensor]) -> str:
+    """Why this optimizer's step must not run on copies; empty if it may, or need not."""
+    if kind in PREDICTED:
+        return ""
+    if name := outside_name(kind):
+        return f"{kind.__name__}.step uses {name!r}, so it cannot safely be repeated on copies"
+    devices = {parameter.device for parameter in parameters}
+    # There a step for each tensor would take thousands of kernels.
+    if any(device.type != "cpu" or cuda.streams_of(device) for device in devices):
+        return "on a GPU only steps of SGD, Adam and AdamW are predicted"
+    return ""
+
+
 def predictions_for(
     optimizer: WrappedOptimizer, memory: TorchMemory, parameters: Sequence[torch.Tensor]
-) -> Predictions:
-    """Return the cheapest kind of predictions that fits this optimizer."""
+) -> Predictions | None:
+    """Return the cheapest kind of predictions that fits this optimizer; None if none does."""
+    if why_no_stand_in(optimizer.kind, parameters):
+        return None
     kind = Predictions if optimizer.kind in PREDICTED else TensorPredictions
     return kind(optimizer, memory, parameters)
 
@@ -82,17 +98,6 @@ class TensorPredictions(Predictions):
         for i, (first, count, at) in places.items():
             values[at : at + count] = self._predicted(i, first, count)
 
-    def packed(self, chunks: Sequence[Chunk]) -> torch.Tensor:
-        """Return ŷ of a batch on a GPU."""
-        assert self._device is not None
-        weights = self._device.scattered(chunks, self._weights)
-        found = weights.pack()
-        contents = (ChunkContent.of(self._memory.layout, chunk) for chunk in joined(chunks))
-        places = (place for content in contents for place in content.places.items())
-        for (i, (first, count, _)), (start, _) in zip(places, weights.parts, strict=True):
-            found[start : start + count] = self._predicted(i, first, count)
-        return found
-
     def end(self, unsent_bytes: int) -> None:
         """Free the predictions of tensors that lie partly in another rank's shard."""
         super().end(unsent_bytes)
@@ -126,8 +131,7 @@ class TensorPredictions(Predictions):
 
     def _stepped_probes(self, probes: Sequence[Inputs], scale: float) -> torch.Tensor:
         """Step each probe alone, and leave the program's random numbers as they are."""
-        device = probes[0].weights.device
-        with torch.random.fork_rng([device] if device.type == "cuda" else []):
+        with torch.random.fork_rng([]):
             for probe in probes:
                 self._step_copy(probe, scale)
         return torch.cat([flat(probe.weights)[:VALUES] for probe in probes])
