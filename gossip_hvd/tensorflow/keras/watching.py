@@ -52,6 +52,11 @@ from gossip_hvd.tensorflow.keras.versions import (
     ops,
     version_of,
 )
+from gossip_hvd.tensorflow.keras.weight_loads import (
+    after_load_weights,
+    following_get_weights,
+    following_set_weights,
+)
 from gossip_hvd.tensorflow.keras.xla import split, split_if_compiled, undo_split
 from gossip_hvd.tensorflow.keras.xla_choice import (
     compiles_automatically,
@@ -94,8 +99,10 @@ def _watch(version: Keras3) -> None:
     _wrap(model, "fit", before=_before_fit)
     callbacks = version.keras.callbacks.CallbackList
     _wrap(callbacks, "on_train_begin", before=surround_callbacks, after=_report_length)
-    _wrap(model, "load_weights", after=_replaced)
-    _wrap(model, "set_weights", after=_set)
+    _wrap(model, "load_weights", after=after_load_weights)
+    layer = next(base for base in layers.Layer.__mro__ if "set_weights" in vars(base))
+    layer.get_weights = following_get_weights(layer.get_weights)
+    layer.set_weights = following_set_weights(layer.set_weights)
     _wrap(model, "compile", after=_after_compile)
     _wrap(model, "train_on_batch", before=_before_batch)
     _wrap(model, "compile_from_config", after=compiled_from)
@@ -231,29 +238,6 @@ def _notice(what: str, model: Any, *args: Any, **kwargs: Any) -> None:
     gossip = _gossip_of(model)
     if gossip is not None and not gossip.merged:
         training_of(gossip).model.session.notices.uses(what, MERGE)
-
-
-def _replaced(model: Any, *args: Any, **kwargs: Any) -> None:
-    """The program has set other weights: what is in flight belongs to the old ones."""
-    gossip = _gossip_of(model)
-    if gossip is not None:
-        training_of(gossip).model.replaced()
-
-
-ADJUSTING = 100
-"""Rounds. If a program sets the weights again so soon, it adjusts them, as clipping does."""
-
-_set_at: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
-"""For each gossip, its round when the program last set the weights."""
-
-
-def _set(model: Any, *args: Any, **kwargs: Any) -> None:
-    gossip = _gossip_of(model)
-    if gossip is None:
-        return
-    before, _set_at[gossip] = _set_at.get(gossip), gossip.round
-    if before is None or gossip.round - before > ADJUSTING:
-        training_of(gossip).model.replaced()
 
 
 _traced: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
