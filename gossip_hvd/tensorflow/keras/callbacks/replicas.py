@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Literal
 
+from gossip_hvd.adapter.distance_estimate import estimate_distance
 from gossip_hvd.adapter.variables_front import training_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
@@ -20,7 +21,9 @@ class GossipCallback(Callback):
     It adds these numbers to the logs of each epoch, where ``History`` and, if it comes later in the
     list, ``TensorBoard`` find them:
 
-    - ``consensus_distance``: Ξ = √((1/n) Σᵢ ‖xᵢ − x̄‖²) over the weights xᵢ of the n nodes;
+    - ``consensus_distance``: Ξ = √((1/n) Σᵢ ‖xᵢ − x̄‖²) over the weights xᵢ of the n nodes,
+      estimated within about a tenth. An exchange in flight is not applied first, as it is by the
+      exact ``optimizer.gossip.consensus_distance()``;
     - ``gossip_rounds``: exchanges with other nodes;
     - ``gossip_megabytes``: sent by this rank, in 10⁶ bytes;
     - ``gossip_seconds``: by which exchanges made the training steps longer;
@@ -40,7 +43,7 @@ class GossipCallback(Callback):
             merged model; None, never.
         restore: whether replicas go on with their own weights after such a validation.
             ``ModelCheckpoint`` and ``EarlyStopping`` still get the weights that were validated.
-        distance: whether to measure the consensus distance, which costs one exact average an epoch.
+        distance: whether to estimate the consensus distance; each node sends 1 to 3 kB an epoch.
 
     Raises:
         ConfigError: for another ``merge``.
@@ -80,6 +83,8 @@ class GossipCallback(Callback):
         """Remember the counters at the beginning of the epoch."""
         self._epoch = epoch
         scored.pop(self.model, None)
+        if (gossip := gossip_of(self.model)) is not None:  # Warnings need not advise this callback.
+            training_of(gossip).model.merging = "hvd.average_variables(model.weights)"
         self._before = self._counters()
 
     def on_test_begin(self, logs: dict[str, Any] | None = None) -> None:
@@ -141,10 +146,16 @@ class GossipCallback(Callback):
         ]
 
     def _measure(self) -> None:
-        """Measure the consensus distance, if that is wanted."""
+        """Estimate the consensus distance, if that is wanted."""
         gossip = gossip_of(self.model)
-        if self.distance and gossip is not None and gossip.begun:
-            self._distance = gossip.consensus_distance()
+        if not (self.distance and gossip is not None and gossip.begun):
+            return
+        training = training_of(gossip)
+        names = [field.name for field in gossip.layout.fields if field.name in training.named]
+        variables = [*(training.named[name] for name in names), *training.copies]
+        self._distance = estimate_distance(
+            session.current(), lambda: (one.numpy() for one in variables)
+        )
 
     def _counters(self) -> tuple[int, int, float]:
         """Rounds, bytes sent and seconds of the gossip so far."""
