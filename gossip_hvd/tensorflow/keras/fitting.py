@@ -18,18 +18,23 @@ from gossip_hvd.tensorflow.keras.callbacks.progress import FitProgress
 from gossip_hvd.tensorflow.keras.callbacks.replicas import GossipCallback, MergeAgain
 from gossip_hvd.tensorflow.keras.distributed import Distributed
 from gossip_hvd.tensorflow.keras.elastic import CommitStateCallback, UpdateEpochStateCallback
+from gossip_hvd.tensorflow.keras.merge_advice import advice_after_fit, advice_during_fit
 
 
 @dataclass
 class _Fit:
-    """A running call of ``fit``: its first epoch, and what is undone when it ends."""
+    """A running call of ``fit``: its first epoch, what is undone when it ends, and how to merge."""
 
     epoch: int
     cleanup: ExitStack
+    advice: str
 
 
 _running: weakref.WeakKeyDictionary[Any, _Fit] = weakref.WeakKeyDictionary()
 """By model."""
+
+_advice_after: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
+"""By model, how to merge after its last ``fit``."""
 
 _calls: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 """By the world of a session, how many calls of ``fit`` were one job."""
@@ -47,17 +52,34 @@ def following_fit(original: Callable[..., Any]) -> Callable[..., Any]:
             return original(model, *args, **kwargs)
         given = bound.arguments
         epoch = given.get("initial_epoch", 0)
-        counter = _epoch_counter(callbacks_in(given.get("callbacks")))
+        callbacks = callbacks_in(given.get("callbacks"))
+        counter = _epoch_counter(callbacks)
         if counter and (shift := counter._begin_fit(epoch) - epoch):
             given["epochs"] = given.get("epochs", 1) + shift
             given["initial_epoch"] = epoch = epoch + shift
             args, kwargs = bound.args[1:], bound.kwargs
+        advice = advice_during_fit(callbacks, always_validates=_always_validates(given))
+        _advice_after[model] = advice_after_fit(callbacks)
         with ExitStack() as cleanup:
-            _running[model] = _Fit(epoch, cleanup)
+            _running[model] = _Fit(epoch, cleanup, advice)
             cleanup.callback(_running.pop, model, None)
             return original(model, *args, **kwargs)
 
     return fit
+
+
+def _always_validates(given: dict[str, Any]) -> bool:
+    """Whether a ``fit`` with these arguments validates after every epoch."""
+    has_data = given.get("validation_data") is not None or bool(given.get("validation_split"))
+    frequency = given.get("validation_freq", 1)
+    return has_data and isinstance(frequency, int) and frequency == 1
+
+
+def merge_advice(model: Any) -> str:
+    """Return how the script gets one model from all replicas, at the place where it is now."""
+    if model in _running:
+        return _running[model].advice
+    return _advice_after.get(model) or advice_after_fit(())
 
 
 def callbacks_in(argument: Any) -> list[Any]:

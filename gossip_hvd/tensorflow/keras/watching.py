@@ -31,13 +31,19 @@ from gossip_hvd.tensorflow.keras.distributed import (
     take_over,
     with_wrapping,
 )
-from gossip_hvd.tensorflow.keras.fitting import callbacks_in, following_fit, surround_callbacks
+from gossip_hvd.tensorflow.keras.fitting import (
+    callbacks_in,
+    following_fit,
+    merge_advice,
+    surround_callbacks,
+)
 from gossip_hvd.tensorflow.keras.layers import (
     follow_variables,
     refuse_synchronized,
     require_same_tables,
 )
 from gossip_hvd.tensorflow.keras.nesting import nested
+from gossip_hvd.tensorflow.keras.process_group import ignore_process_group, leave_process_group
 from gossip_hvd.tensorflow.keras.scored import with_scored_weights
 from gossip_hvd.tensorflow.keras.steps import outside_the_trace
 from gossip_hvd.tensorflow.keras.train_function import forget_train_function
@@ -67,13 +73,6 @@ from gossip_hvd.tensorflow.keras.xla_choice import (
 
 USES = ("evaluate", "predict", "save", "save_weights", "export")
 """Methods by which a program uses a trained model."""
-
-MERGE = (
-    "give fit hvd.callbacks.GossipCallback(), which merges at the end, or GossipCallback(merge=1), "
-    "which merges before every validation; in a loop of your own call "
-    "hvd.average_variables(model.variables) on all ranks"
-)
-"""How a user gets one model from all replicas."""
 
 
 @functools.cache
@@ -118,6 +117,7 @@ def _watch(version: Keras3) -> None:
         return
     if keras.backend.backend() == "torch":
         _wrap(callbacks, "on_train_batch_begin", after=_expect_step)
+        ignore_process_group(model)
     else:
         compiled = import_module("keras.src.trainers.compile_utils")
         for kind in (compiled.CompileMetrics, compiled.CompileLoss):
@@ -237,7 +237,7 @@ def _notice(what: str, model: Any, *args: Any, **kwargs: Any) -> None:
         return
     gossip = _gossip_of(model)
     if gossip is not None and not gossip.merged:
-        training_of(gossip).model.session.notices.uses(what, MERGE)
+        training_of(gossip).model.session.notices.uses(what, merge_advice(model))
 
 
 _traced: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
@@ -251,6 +251,7 @@ def _enter_job(model: Any) -> bool:
         _traced[model] = ""
         return False
     optimizer.enter_job()
+    leave_process_group(model)
     postpone_choice(model)  # The optimizer may have been distributed after ``compile``.
     split_if_compiled(model)
     training = training_of(optimizer.gossip)

@@ -5,6 +5,10 @@ gets the gradients, and gossip a prediction of the weights. The program may stil
 before ``apply``. So the step compares them with what the hooks have seen, and the ranks of the node
 vote: if anything differs, they average again, and the next steps are not predicted.
 
+``loss.backward()`` adds to each parameter's ``grad``, and ``torch.autograd.grad`` does not; Keras
+3.16 calls that with ``jit_compile=True``. So after a step whose hooks have seen nothing, the other
+kind of hook is used.
+
 The hooks act only in a backward pass for which a step is expected. Any other one, say for a
 saliency map on one rank, would start a round that no other rank finishes.
 """
@@ -15,7 +19,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -29,6 +33,10 @@ from gossip_hvd.torch.horovod_api.keras_average import PendingAverage, native
 from gossip_hvd.torch.horovod_api.keras_transfers import HostTransfers, are_equal
 
 UNEXPECTED = "your loop does not call optimizer.scale_loss(loss) before loss.backward()"
+UNSEEN = (
+    "backward calls no hook of a parameter, as when torch.compile has traced it or gradients are "
+    "computed otherwise (try jit_compile=False)"
+)
 CHANGED = (
     "gradients, weights or the learning rate change between backward and apply (the optimizer's "
     "global_clipnorm does overlap), or other variables have gradients than in the step before"
@@ -71,6 +79,7 @@ class HookOverlap:
         self._hooks: dict[int, compat.Hook] = {}
         weakref.finalize(self, _remove, self._hooks).atexit = False
         self._blocked_by = ""
+        self._accumulates = True
         self._prepare([i for i, one in enumerate(self._parameters) if one.requires_grad], how)
 
     def _prepare(self, fields: list[int], how: NodeAverage) -> None:
@@ -82,18 +91,31 @@ class HookOverlap:
         for i in fields:
             self._buckets[self._bucket_of[i]].fields.append(i)
             if i not in self._hooks and self._parameters[i].requires_grad:
-                hook = compat.untraced(partial(_call_hook, weakref.ref(self), i))
-                self._hooks[i] = compat.after_accumulating(self._parameters[i], hook)
+                self._hooks[i] = self._add_hook(i)
+
+    def _add_hook(self, index: int) -> compat.Hook:
+        parameter, overlap = self._parameters[index], weakref.ref(self)
+        if self._accumulates:
+            hook = compat.untraced(partial(_on_accumulated, overlap, index))
+            return compat.after_accumulating(parameter, hook)
+        hook = compat.untraced(partial(_on_computed, overlap, index))
+        return cast(compat.Hook, parameter.register_hook(hook))  # type: ignore[no-untyped-call]
+
+    def _change_hooks(self) -> None:
+        """Let ``_prepare`` add the other kind of hook."""
+        self._accumulates = not self._accumulates
+        _remove(self._hooks)
+        self._hooks.clear()
 
     def expect_step(self, rule: Callable[[], UpdateRule]) -> None:
         """Let the hooks act until the next step."""
         if self._rule is None and not self._why_it_blocks(found := rule()):
             self._rule = found
 
-    def on_gradient(self, index: int) -> None:
+    def on_gradient(self, index: int, gradient: torch.Tensor | None) -> None:
         """Take a field's gradient from backward, and send the buckets that have been averaged."""
         rule, number = self._rule, self._bucket_of[index]
-        bucket, gradient = self._buckets[number], self._parameters[index].grad
+        bucket = self._buckets[number]
         if rule is None or gradient is None or bucket.average or index not in bucket.fields:
             return
         if self._inputs is None:
@@ -156,8 +178,13 @@ class HookOverlap:
         with torch.no_grad():
             is_unchanged = self._is_unchanged(gradients, how, rule)
             averaged = self._finish_averages(is_unchanged, rule)
-        if not is_unchanged:
-            self._blocked_by = UNEXPECTED if self._rule is None else CHANGED
+        if self._rule is None:
+            self._blocked_by = "" if is_unchanged else UNEXPECTED
+        elif self._inputs is None and not self.source.is_following:
+            self._blocked_by = UNSEEN
+            self._change_hooks()
+        elif not is_unchanged:
+            self._blocked_by = CHANGED
         if averaged is None:
             was_trusted = self.source.trust.broken()
             self.source.intact = self.source.intact and not was_trusted
@@ -221,10 +248,17 @@ class HookOverlap:
         return self._framework.run(self._memory, [self.source.slot], action, numbers, gradients)
 
 
-def _call_hook(overlap: Callable[[], HookOverlap | None], index: int, _: torch.Tensor) -> None:
+Reference = Callable[[], HookOverlap | None]
+
+
+def _on_accumulated(overlap: Reference, index: int, parameter: torch.Tensor) -> None:
+    _on_computed(overlap, index, parameter.grad)
+
+
+def _on_computed(overlap: Reference, index: int, gradient: torch.Tensor | None) -> None:
     if (alive := overlap()) is not None:
         with torch.no_grad():
-            alive.on_gradient(index)
+            alive.on_gradient(index, gradient)
 
 
 def _remove(hooks: Mapping[int, compat.Hook]) -> None:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import signal
+import tempfile
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -34,6 +37,7 @@ from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.errors import CheckpointError, ConfigError
+from gossip_hvd.job import session
 
 PAIRS = on(BOTH, FEW_RANKS)
 UNEVEN, TWO = FEW_RANKS
@@ -474,3 +478,41 @@ def test_a_later_callback_sees_one_model_when_fit_ends(me: Rank) -> None:
     model = small()
     trained(me, sgd(), model, callbacks=[hvd.callbacks.GossipCallback(), later])
     assert not differ(me.gather(seen[0]))
+
+
+@on_ranks(on(["keras-torch"], [UNEVEN]))
+def test_the_logged_distance_is_an_estimate_that_waits_for_no_round(me: Rank) -> None:
+    found = []
+    for distance in False, True:
+        record, callback = Record(), hvd.callbacks.GossipCallback(None, distance=distance)
+        model = trained(me, sgd(timing="delayed"), epochs=2, callbacks=[callback, record])
+        found.append(values(model))
+    np.testing.assert_array_equal(*found, "it has applied the round in flight")
+    nodes = np.array(assert_nodes_agree(me, model))
+    exact = np.sqrt(np.square(nodes - nodes.mean(axis=0)).sum() / len(nodes))
+    assert record.logs[-1]["consensus_distance"] == pytest.approx(exact, rel=0.1)
+
+
+@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@on_ranks(on(BOTH, [Job(2)]))
+def test_a_save_during_fit_is_told_what_the_script_lacks(me: Rank) -> None:
+    def advice(*callbacks, save_freq="epoch", **options):
+        path = f"{folder}/best.weights.h5"
+        saving = keras.callbacks.ModelCheckpoint(path, save_weights_only=True, save_freq=save_freq)
+        with mock.patch.object(session.current().notices, "uses") as uses:
+            model.fit(*data(me.rank), verbose=0, callbacks=[*callbacks, saving], **options)
+        return uses.call_args_list[0].args[1] if uses.called else ""
+
+    model, ours = compiled(sgd(), small(), run_eagerly=True), hvd.callbacks.GossipCallback
+    validating = {"validation_data": data(9)}
+    with tempfile.TemporaryDirectory() as folder:
+        assert "give fit hvd.callbacks.GossipCallback(merge=1)" in advice(**validating)
+        assert "pass merge=1 to your GossipCallback" in advice(ours(), **validating)
+        assert advice(ours(merge=1), **validating) == ""
+        assert "on_train_batch_end" in advice(ours(merge=1), save_freq=1, **validating)
+        (line,) = re.findall(r"put (.*) first", advice(ours(merge=1)))
+        assert advice(eval(line, {"keras": keras, "hvd": hvd, "model": model}), ours()) == ""
+        advice(ours(merge=None))
+        with mock.patch.object(session.current().notices, "uses") as uses:
+            model.save_weights(f"{folder}/last.weights.h5")
+    assert uses.call_args.args[1] == "call hvd.average_variables(model.weights) on all ranks first"

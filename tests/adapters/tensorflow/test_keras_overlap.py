@@ -301,3 +301,22 @@ def test_a_job_with_one_inter_op_thread_is_told_that_it_does_not_overlap(me: Ran
             model.train_on_batch(*data(me.rank))
     told = [line for line in said if "do not overlap" in line]
     assert ["one inter-op thread" in line for line in told] == [True] * (me.rank == 0)
+
+
+@on_ranks(on(["keras-torch"], [PAIR]))
+def test_gradients_of_autograd_grad_overlap_as_keras_takes_them_under_jit_compile(me: Rank) -> None:
+    import torch
+
+    def step(model):
+        loss = model.optimizer.scale_loss(LOSS(y, model(x)))
+        gradients = torch.autograd.grad(loss, [one.value for one in model.weights])
+        apply(model.optimizer, gradients, model.weights)
+
+    (x, y), gate = data(me.rank), Gate()
+    model = compiled(hvd.DistributedOptimizer(momentum()), deep(gate))
+    blocking = compiled(hvd.DistributedOptimizer(momentum(), timing="blocking"), deep())
+    for one in [model] * 4 + [blocking] * 4:
+        step(one)
+    np.testing.assert_allclose(values(model), values(blocking), rtol=0, atol=1e-6)
+    model.weights[2].value.register_hook(lambda _: wait_for_averages(model))
+    gate.assert_sends_early(model.optimizer.gossip, lambda: step(model))
