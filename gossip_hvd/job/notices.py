@@ -82,12 +82,16 @@ class Notices:
     Args:
         rank: world rank; only rank 0 writes.
         nodes: number of nodes.
+
+    Attributes:
+        merges: how often the nodes have been given equal weights.
     """
 
     def __init__(self, rank: int, nodes: int) -> None:
         self._rank, self._nodes = rank, nodes
         self._begun = self._apart = self._known = self._resumed = self._said = False
         self._described = self._weighed = False
+        self.merges = 0
         self._remedy = ""
         self._asked: set[str] = set()
         self._reasons: set[str] = set()
@@ -220,6 +224,7 @@ class Notices:
     def levels(self) -> None:
         """Note that all nodes have equal weights now."""
         self._apart = False
+        self.merges += 1
 
     def saves_shards(self) -> None:
         """Warn once that PyTorch would take the shards of nodes that differ for replicas."""
@@ -260,6 +265,7 @@ class Notices:
     def ends(self, writer: int) -> None:
         """At the end of the job, let this rank warn if the replicas were never averaged."""
         if self._apart and not self._known and not self._said and self._rank == writer:
+            self._said = True
             log.warning(
                 "gossip_hvd: the replicas of %d nodes were never made one model, so what was "
                 "evaluated or saved may be one node's. Before you evaluate or save, on all ranks: "

@@ -42,6 +42,7 @@ class Reports:
         self._listeners: weakref.WeakValueDictionary[int, Listener] = weakref.WeakValueDictionary()
         self._recent: deque[Listener] = deque(maxlen=RECENT)
         self._said: set[str] = set()
+        self._withheld: set[str] = set()
         self._closed = False
 
     @property
@@ -82,6 +83,15 @@ class Reports:
         """Let rank 0 log a warning, unless it has logged one on this topic in this job."""
         self.send([0], -1, "warning", topic=topic, text=text)
 
+    def withhold(self, topic: str) -> None:
+        """Tell rank 0 that a warning on this topic would be wrong in this job."""
+        self.send([0], -1, "withheld", topic=topic)
+
+    def is_withheld(self, topic: str) -> bool:
+        """On rank 0: whether a rank has called ``withhold``, as far as is known by now."""
+        self.poll()
+        return topic in self._withheld
+
     def poll(self) -> None:
         """Read what has arrived."""
         if not self._closed:
@@ -100,6 +110,8 @@ class Reports:
         try:
             if message["kind"] == "warning":
                 self._log(message["topic"], message["text"])
+            elif message["kind"] == "withheld":
+                self._withheld.add(message["topic"])
             elif sender in addresses and (listener := self._listeners.get(message["model"])):
                 listener.hear(addresses.index(sender), message)
         except (LookupError, TypeError, ValueError) as error:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import copy
+import io
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import pytest
+import torch
 from academic import batch, mlp, plain, sgd
 from launch import launch
 from rank import Rank
@@ -139,6 +142,44 @@ def test_rank_0_says_once_that_replicas_were_never_merged(me: Rank) -> None:
         assert len(never) == wanted, (program.__name__, lines)
         assert all("hvd.average_parameters(model)" in line for _, line in never)
         assert all(level == "WARNING" for level, _ in never)
+
+
+@on_ranks([Job(2)], bare=True)
+def test_a_save_of_one_replica_is_named_also_if_a_merge_follows(me: Rank) -> None:
+    def save(values: Any, ranks: tuple[int, ...] = (0,)) -> None:
+        if me.rank in ranks:
+            torch.save(values, io.BytesIO())
+
+    def merge_and_save(model: Any) -> None:
+        hvd.average_parameters(model)
+        save(model.state_dict())
+
+    for act, more_steps, options, is_named in (
+        (lambda model: save({"model": model.state_dict()}), 6, {}, True),
+        (lambda model: save(copy.deepcopy(model.state_dict())), 0, {}, True),
+        (lambda model: save(model.state_dict()), 6, {"method": "allreduce"}, False),
+        (lambda model: save(model.state_dict(), ranks=(0, 1)), 6, {}, False),
+        (lambda model: save(model.state_dict(), ranks=(0, 1)), 0, {}, False),
+        (lambda model: save([torch.ones_like(p) for p in model.parameters()]), 6, {}, False),
+        (lambda model: hvd.broadcast_object(model.state_dict()), 6, {}, False),
+        (merge_and_save, 6, {}, False),
+    ):
+        with logged() as lines:
+            hvd.init(node_size=1)
+            model, optimizer = train(me, **options)
+            act(model)
+            for step in range(more_steps):
+                plain(model, optimizer, *batch(me.rank, step, next(model.parameters()).dtype, 5, 3))
+            during_training = [*lines]
+            hvd.average_parameters(model)
+            hvd.shutdown()
+        found = [line for line in lines if "has saved the model" in line[1]]
+        assert len(found) == (is_named and me.rank == 0), (act, lines)
+        for level, text in found:
+            assert level == "WARNING"
+            assert f"{__file__}:" in text
+            assert "call hvd.average_parameters(model) on all ranks" in text
+            assert ((level, text) in during_training) == bool(more_steps)
 
 
 @on_ranks([Job(2), Job(2, "node", 2)], bare=True)
