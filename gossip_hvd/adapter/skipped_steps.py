@@ -82,6 +82,7 @@ class SkippedSteps:
         self._error: BaseException | None = None
         self._lock, self._released = threading.RLock(), threading.Event()
         self._watch.add_listener(self)
+        self._watch.activity.skipping.add(self)
 
     # The watchdog's thread ---------------------------------------------------------------------
 
@@ -131,6 +132,11 @@ class SkippedSteps:
                     self._send([sender], "released", number)
                 case "released":
                     self._released.set()
+
+    def may_run(self) -> str:
+        """See ``BackgroundRounds``."""
+        model = self._model()
+        return self._key if model and (model.engine.overdue or self.engaged) else ""
 
     def _tell_awaited(self, number: int, now: float) -> None:
         for wait in current_waits():

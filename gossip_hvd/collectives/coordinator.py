@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from gossip_hvd.collectives.inline import answered
 from gossip_hvd.collectives.joining import JoinedRanks, Notice, StepReport
 from gossip_hvd.collectives.request import Request, Response, agreed
+from gossip_hvd.failures.deadlock import OWN_DECISION
 
 SHUT_DOWN = (
     "gossip_hvd has been shut down. This was caused by an exception on one of the ranks or an "
@@ -146,7 +147,7 @@ class Coordinator:
         ranks = sorted(self._gone.intersection(missing))
         return (
             f"{what} lacks ranks {ranks}, which have left: their program ended, or called sys.exit "
-            f"or shutdown. {SHUT_DOWN}"
+            f"or shutdown. {SHUT_DOWN} {OWN_DECISION}"
         )
 
     def _changed(self, response: Response) -> Response:

@@ -10,7 +10,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -156,6 +156,23 @@ class NamedOperations(ABC):
         """Free what the operations hold, once all ranks have left."""
 
 
+class Place(NamedTuple):
+    """Shows which ranks have not asked for an operation over all ranks, to find deadlocks.
+
+    All ranks have asked for the operations that were complete before this one was submitted. A rank
+    that has asked for no more than those has not asked for this one, whatever their order.
+
+    Attributes:
+        key: of the ``Calls`` that count the requests of each rank.
+        sequence: one more than the number of those complete operations.
+        partners: the other ranks.
+    """
+
+    key: str
+    sequence: int
+    partners: tuple[int, ...]
+
+
 class Handle:
     """The handle of one operation.
 
@@ -170,7 +187,10 @@ class Handle:
         request: what was asked for.
         results: flat arrays, once it is done; the outputs, if they were given.
         response: of the coordinator, once it is done.
+        place: see ``Place``; None if nothing shows which ranks have not asked for it.
     """
+
+    place: Place | None = None
 
     def __init__(
         self,
@@ -217,7 +237,8 @@ class Handle:
     def facts(self) -> Facts:
         """Who waits for what."""
         text = f"rank {self._rank} waits for {self.request.kind} {self.request.name!r}"
-        return Facts(text, known_by=self._known_by())
+        key, sequence, partners = self.place or ("", 0, ())
+        return Facts(text, key=key, sequence=sequence, known_by=self._known_by(), partners=partners)
 
     def moved(self) -> int:
         """A number that changes with every progress."""

@@ -42,13 +42,14 @@ from gossip_hvd.collectives.encoding import decode_requests, decode_responses, e
 from gossip_hvd.collectives.executor import Asked, Executor
 from gossip_hvd.collectives.inline import is_small, packed
 from gossip_hvd.collectives.joining import Joined, Notice, StepCounter, StepReport
-from gossip_hvd.collectives.named import Handle, NamedOperations
+from gossip_hvd.collectives.named import Handle, NamedOperations, Place
 from gossip_hvd.collectives.request import Request, Response
 from gossip_hvd.errors import OperationError
 from gossip_hvd.failures import output
 from gossip_hvd.failures.exits import end_with
 from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.threads import start_thread
+from gossip_hvd.failures.waits import Calls
 from gossip_hvd.failures.watch import Watch
 from gossip_hvd.transport.mpi import Post
 from gossip_hvd.transport.world import World
@@ -92,6 +93,8 @@ class Operations(NamedOperations):
         self._leaving: Handle | None = None
         self._numbers: defaultdict[tuple[str, int], Iterator[int]] = defaultdict(itertools.count)
         self._epoch = 0
+        self._others = tuple(rank for rank in range(world.size) if rank != world.rank)
+        self._count_anew()
         self._asked: dict[tuple[int, str], Asked] = {}
         self._ready: list[Response] = []  # received, and not executed yet
         self._ended: BaseException | None = None
@@ -123,6 +126,7 @@ class Operations(NamedOperations):
                     "tensor, use a different tensor name."
                 )
             self._asked[key] = asked
+            self._count(handle)
             self._channel.new.append(packed(request, inputs, self.rank))
         if not awaited:
             self._work.set()
@@ -136,6 +140,21 @@ class Operations(NamedOperations):
         """Count from the start again, on all ranks, after some have made fewer calls."""
         self._epoch += 1
         self._numbers.clear()
+        self._count_anew()
+
+    def _count_anew(self) -> None:
+        self._calls = Calls(f"the operations of phase {self._epoch}")
+        self._complete = 0  # those of them that all ranks have asked for
+        self._watch.activity.operations = self._calls
+
+    def _count(self, handle: Handle) -> None:
+        """Count a request over all ranks; a rank that has joined takes part without any."""
+        request, activity = handle.request, self._watch.activity
+        if request.kind in ("join", "shutdown"):
+            activity.operations = None
+        elif not request.members and (calls := activity.operations) is not None:
+            calls.begun += 1
+            handle.place = Place(calls.key, self._complete + 1, self._others)
 
     def _report(self, reports: Sequence[StepReport]) -> None:
         self._channel.new.extend(reports)
@@ -286,7 +305,11 @@ class Operations(NamedOperations):
     def _take(self, response: Response) -> Asked | None:
         """What this rank asked for under a response's name; None if it has joined."""
         with self._lock:
-            return self._asked.pop((response.request.members, response.request.name), None)
+            asked = self._asked.pop((response.request.members, response.request.name), None)
+            place = asked.handle.place if asked is not None else None
+            if place is not None and place.key == self._calls.key and response.order:
+                self._complete += 1
+            return asked
 
     def _end(self, error: BaseException) -> None:
         """Fail all pending operations, so that none waits for ever."""

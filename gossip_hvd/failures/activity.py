@@ -10,11 +10,11 @@ import weakref
 from collections.abc import Iterator
 from pathlib import Path
 from types import CodeType, FrameType
-from typing import Any
+from typing import Any, Protocol
 
 from gossip_hvd.failures.collector import frame_of_thread
 from gossip_hvd.failures.events import TransferLog
-from gossip_hvd.failures.waits import Calls, current_waits, facts_of
+from gossip_hvd.failures.waits import Calls, Facts, Wait, current_waits, facts_of
 
 DEBUGGERS = ("bdb.py", "pdb.py", "pydevd.py", "pydevd_frame.py")
 """Files of Python's own debugger, and of the debugger that editors use."""
@@ -24,6 +24,13 @@ COLLECTIVES = ("torch.distributed.", "horovod.")
 
 _OURS = str(Path(__file__).parent.parent)  # the whole package
 _FOREIGN = tuple({_OURS, *(sysconfig.get_paths()[name] for name in ("stdlib", "purelib"))})
+
+
+class BackgroundRounds(Protocol):
+    """Runs a model's round while the program is blocked in a collective."""
+
+    def may_run(self) -> str:
+        """The model's key if one of its rounds may begin without the program; else empty."""
 
 
 class Activity:
@@ -39,6 +46,8 @@ class Activity:
         left: True once this rank trains no more.
         recorders: of the models that gossip.
         calls: what else this rank does together with others.
+        operations: counts the named operations over all ranks; None while ranks count differently.
+        skipping: for each model, what may run the round of a skipped step in the background.
     """
 
     def __init__(self, rank: int, size: int, host: str) -> None:
@@ -46,6 +55,8 @@ class Activity:
         self.node, self.left = -1, False
         self.recorders: weakref.WeakSet[TransferLog] = weakref.WeakSet()
         self.calls: weakref.WeakSet[Calls] = weakref.WeakSet()
+        self.operations: Calls | None = None
+        self.skipping: weakref.WeakSet[BackgroundRounds] = weakref.WeakSet()
 
     def state(self) -> str:
         """One of ``record.STATES``."""
@@ -61,10 +72,21 @@ class Activity:
         module = innermost.f_globals.get("__name__", "") if innermost else ""
         return self.state() == "computing" and not module.startswith(COLLECTIVES)
 
-    def begun(self) -> dict[str, int]:
-        """By key, the last exchange or call that this rank has begun."""
-        flights = {record.key: record.flights for record in self.recorders}
-        return flights | {calls.key: calls.begun for calls in self.calls}
+    def begun(self, wait: Wait | None = None, facts: Facts | None = None) -> dict[str, int]:
+        """By key, the last exchange or call that this rank has begun.
+
+        Left out is what another thread may begin during this wait, which is then no deadlock.
+        """
+        is_main = wait is not None and wait.thread == threading.main_thread().ident
+        is_operation = bool(facts and facts.partners)
+        if is_operation and not is_main:
+            return {}
+        skipped = {one.may_run() for one in self.skipping} if is_operation else set()
+        found = {one.key: one.flights for one in self.recorders if one.key not in skipped}
+        found |= {calls.key: calls.begun for calls in self.calls}
+        if is_main and (operations := self.operations) is not None:
+            found[operations.key] = operations.begun
+        return found
 
     def answer(self, holder: int) -> dict[str, Any]:
         """What this rank tells a rank that asks.
@@ -72,8 +94,8 @@ class Activity:
         Args:
             holder: a rank that a debugger holds and that this one waits for; -1 for none.
         """
-        waits = current_waits()
-        facts = facts_of(waits[-1]) if waits else None
+        wait = next(reversed(current_waits()), None)
+        facts = facts_of(wait) if wait else None
         return {
             "host": self.host,
             "state": self.state(),
@@ -83,8 +105,8 @@ class Activity:
             "text": facts.text if facts else "",
             "key": facts.key if facts else "",
             "sequence": facts.sequence if facts else 0,
-            "peers": facts.peers if facts else (),
-            "sequences": self.begun(),
+            "peers": (facts.peers or facts.partners) if facts else (),
+            "sequences": self.begun(wait, facts),
         }
 
 

@@ -35,6 +35,7 @@ class Facts:
         sequence: number of that flight or call.
         travels: whether what is waited for may still be on its way from a peer that has left.
         known_by: world ranks that are not waited for, but know who is.
+        partners: world ranks that must begin the same operation, of which any may be missing.
     """
 
     text: str
@@ -45,6 +46,7 @@ class Facts:
     sequence: int = 0
     travels: bool = False
     known_by: tuple[int, ...] = ()
+    partners: tuple[int, ...] = ()
 
     def facts(self) -> Facts:
         """This; a wait whose description is known from the start is its own subject."""
@@ -89,9 +91,10 @@ class Wait:
         excused: the seconds after ``since`` at which another rank was last seen to be busy.
         warned: whether a warning has named it.
         over: the error with which it must end, once the watch has decided so.
+        thread: the one that waits.
     """
 
-    __slots__ = ("excused", "margin", "over", "progress", "since", "subject", "warned")
+    __slots__ = ("excused", "margin", "over", "progress", "since", "subject", "thread", "warned")
 
     def __init__(self, subject: Subject, margin: float = 0.0) -> None:
         self.subject, self.margin = subject, margin
@@ -102,6 +105,7 @@ class Wait:
     def __enter__(self) -> Wait:
         refuse_in_child()
         self.since = time.monotonic()
+        self.thread = threading.get_ident()
         _current[id(self)] = self
         _waited.enter(self.since)
         return self

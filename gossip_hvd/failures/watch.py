@@ -240,7 +240,7 @@ class Watch:
             wait.warned &= bool(wait.excused)  # An earlier warning has not named that rank.
             wait.excused = seconds
         # In a fault-tolerant job, ranks count their exchanges differently after a loss.
-        waiters = {} if self._members else self._deadlock(facts, now)
+        waiters = {} if self._members else self._deadlock(wait, facts, now)
         left = (self._inquiry.has_left(peer, facts, now) for peer in facts.peers)
         known = LongWait(
             seconds,
@@ -264,12 +264,12 @@ class Watch:
                 patient = "" if busy == NOBODY else WAITS_FOR_BUSY.format(busy)
                 output.warn(self._sentence(facts, now, seconds) + patient)
 
-    def _deadlock(self, facts: Facts, now: float) -> dict[int, Waiter]:
+    def _deadlock(self, wait: Wait, facts: Facts, now: float) -> dict[int, Waiter]:
         """The ranks that wait for each other in different calls, this one among them; or none."""
         if not facts.key:
             return {}
-        begun = self.activity.begun()
-        mine = Waiter(facts.key, facts.sequence, facts.peers, begun, facts.text)
+        begun = self.activity.begun(wait, facts)
+        mine = Waiter(facts.key, facts.sequence, facts.peers or facts.partners, begun, facts.text)
         return self._inquiry.deadlock(mine, now)
 
     def _sentence(self, facts: Facts, now: float, seconds: float) -> str:

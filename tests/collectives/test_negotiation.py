@@ -19,6 +19,7 @@ from gossip_hvd.collectives.executor import Executor
 from gossip_hvd.collectives.inline import deliver, is_small, nbytes, packed
 from gossip_hvd.collectives.joining import Follow, Joined, StepCounter, StepReport
 from gossip_hvd.collectives.request import OPS, Request, Response
+from gossip_hvd.failures.deadlock import OWN_DECISION
 
 
 def wanted(name: str, kind: str = "allreduce", **changes: object) -> Request:
@@ -210,7 +211,7 @@ def test_a_report_of_an_earlier_join_does_not_confirm_a_later_one() -> None:
 def left(kind: str, ranks: list[int]) -> str:
     return (
         f"{kind} lacks ranks {ranks}, which have left: their program ended, or called sys.exit or "
-        f"shutdown. {SHUT_DOWN}"
+        f"shutdown. {SHUT_DOWN} {OWN_DECISION}"
     )
 
 

@@ -6,7 +6,9 @@ from typing import Any
 
 import pytest
 
+from gossip_hvd.failures.activity import Activity
 from gossip_hvd.failures.deadlock import Waiter, find_cycle, sentence
+from gossip_hvd.failures.waits import Calls, Facts, waiting
 
 
 def waiter(key: str, sequence: int, peers: tuple[int, ...], **begun: int) -> Waiter:
@@ -86,3 +88,25 @@ GOOD: dict[str, Any] = {
 def test_an_answer_without_an_exchange_is_ignored(change: dict[str, Any]) -> None:
     assert Waiter.read(GOOD) == Waiter("a", 3, (1,), {"a": 3})
     assert Waiter.read({**GOOD, **change}) is None
+
+
+def test_what_another_thread_may_begin_blocks_nobody() -> None:
+    class Model:
+        key, flights = "gossip_hvd.0", 4
+        is_overdue = False
+
+        def may_run(self) -> str:
+            return self.key if self.is_overdue else ""
+
+    activity, model = Activity(0, 2, "here"), Model()
+    activity.operations = Calls("operations", 7)
+    activity.recorders.add(model)
+    activity.skipping.add(model)
+    operation = Facts("rank 0 waits for allreduce", key="operations", sequence=7, partners=(1,))
+    with waiting(operation) as wait:
+        assert activity.begun(wait, operation) == {"gossip_hvd.0": 4, "operations": 7}
+        model.is_overdue = True  # The round of a skipped step runs in the background.
+        assert activity.begun(wait, operation) == {"operations": 7}
+        wait.thread += 1  # The program's main thread goes on.
+        assert activity.begun(wait, operation) == {}
+        assert activity.begun(wait, Facts("a round")) == {"gossip_hvd.0": 4}

@@ -57,8 +57,34 @@ hvd.allreduce(torch.ones({1}), name="late")
 print("done")
 """
 SHORT_TIMEOUTS = {"GOSSIP_HVD_STALL_TIMEOUT": "6", "GOSSIP_HVD_STALL_WARNING": "3"}
+STOPS_EARLY = """
+model = torch.nn.Linear(3, 1)
+optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
+for step in range(3 if hvd.rank() == 1 else 9):
+    optimizer.zero_grad()
+    loss = model(torch.ones(3))
+    {each_step}
+    loss.backward()
+    optimizer.step()
+{at_the_end}
+"""
+DEADLOCK = "OrderError: ranks wait for each other in different calls", "early stopping"
 
 CASES = {
+    "a rank merges early": Case(
+        STOPS_EARLY.format(
+            each_step="hvd.allreduce(loss.detach())", at_the_end="hvd.average_parameters(model)"
+        ),
+        ranks=2,
+        code=1,
+        says=(*DEADLOCK, "rank 0 waits for allreduce", "at: average_parameters"),
+    ),
+    "a rank averages a metric early": Case(
+        STOPS_EARLY.format(each_step="", at_the_end="hvd.allreduce(loss.detach(), name='test')"),
+        ranks=2,
+        code=1,
+        says=(*DEADLOCK, "rank 1 waits for allreduce 'torch.test'"),
+    ),
     "a rank has left": Case(
         LEAVE.format(1, 3), code=1, says=("allreduce 'torch.late' " + LEFT.format(1),)
     ),
@@ -144,7 +170,7 @@ def seen(request: pytest.FixtureRequest) -> dict[str, Outcome]:
         return dict(zip(wanted, pool.map(run, wanted), strict=True))
 
 
-@pytest.mark.release
+@pytest.mark.release(except_rows="a rank merges early")
 @pytest.mark.parametrize("name", CASES)
 def test_a_named_operation_that_lacks_a_rank(name: str, seen: dict[str, Outcome]) -> None:
     outcome, case = seen[name], CASES[name]
