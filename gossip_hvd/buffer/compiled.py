@@ -69,7 +69,7 @@ def sources() -> list[Path]:
 
 def _missing(error: OSError) -> str:
     return (
-        f"cannot be used: {error}. NumPy computes the same values, up to seven times slower. They "
+        f"cannot be used: {error}. NumPy computes the same values, up to ten times slower. They "
         "need a C compiler (CC, or cc, gcc or clang on PATH) and a cache folder (XDG_CACHE_HOME)."
     )
 

@@ -44,3 +44,18 @@ static inline float largest_of(const float *x, long n) {
     for (long i = 0; i < n; i++) largest = larger(largest, x[i]);
     return value_of(largest);
 }
+
+/* Two arrays may be the same one, but never overlap in part. */
+#ifdef __clang__
+#define EACH _Pragma("clang loop vectorize(assume_safety)") for (long i = 0; i < n; i++)
+#else
+#define EACH _Pragma("GCC ivdep") for (long i = 0; i < n; i++)
+#endif
+
+/* r - s, and 0 for equal infinities; without a branch, which would keep the loop from vectors. */
+static inline float apart(float r, float s) {
+    return value_of(bits_of(r - s) & -(uint32_t)((r != s) | (r - s == 0)));
+}
+
+/* `n` values of a tensor from index `first` on, which have the index `at` in their chunk. */
+typedef struct { long n, first, at; } Place;

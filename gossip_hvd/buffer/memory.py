@@ -124,7 +124,7 @@ class FieldMemory:
             fields[field][inside] = values[place]
 
     def float32_places(self, slot: str, start: int, stop: int) -> tuple[list[Bytes], bytes] | None:
-        """Return the fields in a range of float32, and a ``Place`` of ``mixing.c`` for each.
+        """Return the fields in a range of float32, and a ``Place`` of ``floats.h`` for each.
 
         Returns None if the host does not hold these fields.
         """

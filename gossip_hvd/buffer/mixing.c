@@ -2,18 +2,6 @@
 
 #include "floats.h"
 
-/* Two arrays may be the same one, but never overlap in part. */
-#ifdef __clang__
-#define EACH _Pragma("clang loop vectorize(assume_safety)") for (long i = 0; i < n; i++)
-#else
-#define EACH _Pragma("GCC ivdep") for (long i = 0; i < n; i++)
-#endif
-
-/* r - s, and 0 for equal infinities; without a branch, which would keep the loop from vectors. */
-static inline float apart(float r, float s) {
-    return value_of(bits_of(r - s) & -(uint32_t)((r != s) | (r - s == 0)));
-}
-
 /* Computes every result, and returns whether all are finite. */
 #define RESULTS(result)                     \
     uint32_t largest = 0;                   \
@@ -42,9 +30,6 @@ FAST int gossip_blend_predicted(long n, float w, float rest, const float *s, con
 FAST int gossip_halve_predicted(long n, const float *s, const float *r, float *x) {
     RESULTS(x[i] = corrected((s[i] + r[i]) * 0.5f, x[i], s[i]));
 }
-
-/* `n` values of a tensor from index `first` on, which have the index `at` in their chunk. */
-typedef struct { long n, first, at; } Place;
 
 /* Mixes a chunk into the tensors that it lies in; `s` is its prediction, or null. */
 int gossip_blend_scattered(long count, const Place *places, float *const *tensors, float w,

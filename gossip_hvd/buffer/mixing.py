@@ -26,6 +26,9 @@ from gossip_hvd.buffer.compiled import load
 
 Array = NDArray[Any]
 
+Scattered = tuple[ctypes.c_long, bytes, bytes]
+"""A number of tensors, and for each a ``Place`` of ``floats.h`` and its address."""
+
 BLOCK = 1 << 15
 """Elements of one block; a few blocks fit into the second-level cache of a core."""
 
@@ -35,6 +38,9 @@ FEWEST = 1 << 8
 """Values below which NumPy is as fast."""
 
 _POINTER: Any = ctypes.c_char * 0  # NumPy's own way to an address runs Python code.
+
+pointer = _POINTER.from_buffer
+"""Returns a writable, contiguous array as the argument of a C function."""
 
 
 @lru_cache(maxsize=32)
@@ -139,12 +145,18 @@ def _run_scattered(
     sent: Array | None,
     received: Array,
 ) -> bool | None:
-    addresses = [*map(ctypes.addressof, map(_POINTER.from_buffer, tensors))]
-    if (library := _library()) is None or math.gcd(*addresses) % FLOAT32.itemsize:
-        return None  # Weights that are mapped from a file may not be aligned.
-    where = ctypes.c_long(len(tensors)), places, struct.pack(f"{len(tensors)}P", *addresses)
-    values = None if sent is None else _POINTER.from_buffer(sent), _POINTER.from_buffer(received)
+    if (library := _library()) is None or (where := scattered(tensors, places)) is None:
+        return None
+    values = None if sent is None else pointer(sent), pointer(received)
     return bool(getattr(library, f"gossip_{name}_scattered")(*where, *factors, *values))
+
+
+def scattered(tensors: Sequence[Array], places: bytes) -> Scattered | None:
+    """Return places in float32 tensors as C takes them; None if a tensor is not aligned."""
+    addresses = [*map(ctypes.addressof, map(pointer, tensors))]
+    if math.gcd(*addresses) % FLOAT32.itemsize:
+        return None  # Weights that are mapped from a file may not be aligned.
+    return ctypes.c_long(len(tensors)), places, struct.pack(f"{len(tensors)}P", *addresses)
 
 
 def _loop_for(weight: float) -> tuple[str, tuple[float, ...]]:
@@ -283,7 +295,7 @@ def mean(values: Sequence[Array], out: Array, masses: Sequence[float] = ()) -> N
     if fit(*values, out) and (library := _library()) is not None:
         starts = (ctypes.c_void_p * len(values))(*(one.ctypes.data for one in values))
         sizes = map(ctypes.c_long, (out.size, len(values)))
-        library.gossip_mean(*sizes, starts, _POINTER.from_buffer(out))
+        library.gossip_mean(*sizes, starts, pointer(out))
         return
     total = np.empty(min(BLOCK, out.size), np.float64)
     for part in cache_blocks(out.size):
@@ -307,7 +319,7 @@ def fit(*arrays: Array) -> bool:
 def run(name: str, factors: Sequence[float], *arrays: Array) -> bool:
     """Run the loop of that name on arrays that ``fit``; returns whether its results are finite."""
     loop = getattr(_library(), f"gossip_{name}")
-    pointers = map(_POINTER.from_buffer, arrays)
+    pointers = map(pointer, arrays)
     return bool(loop(ctypes.c_long(arrays[0].size), *map(ctypes.c_float, factors), *pointers))
 
 

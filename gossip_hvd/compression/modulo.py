@@ -21,7 +21,7 @@ Lu and De Sa, "Moniqua: modulo quantized communication in decentralized SGD", IC
 κ is read from the bits of a float32: adding 1.5 · 2²³ to a number below 2²² rounds it to an
 integer, which is then the low part of the sum's bits. IEEE 754 defines every operation here, so all
 processors find the same bits. ``modulo.c`` has the same loops for a compiler, which are about
-seven times as fast.
+ten times as fast.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ from gossip_hvd import seeded_random
 from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.compiled import load
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.mixing import Array, Scattered, pointer
+from gossip_hvd.buffer.threads import threads_for
 from gossip_hvd.compression.codec import CODECS, Side
 from gossip_hvd.compression.relative import RelativeCodec
 from gossip_hvd.compression.rows import ROW as ROW
@@ -66,6 +67,8 @@ OFFSETS = 1 << 32
 FACTORS = np.random.SeedSequence(20021178).generate_state(ROW, np.uint32) | np.uint32(1)
 """Odd numbers. A row's hash is a part of the sum of their products with all κ, and the step."""
 
+_FACTORS = pointer(FACTORS)
+
 
 @dataclass(frozen=True)
 class Modulo(RelativeCodec):
@@ -89,19 +92,19 @@ class Modulo(RelativeCodec):
 
         No receiver can decode a row whose distance is infinite.
         """
-        sent, distances, offset = side.own, side.distances, side.key / 256
+        sent, distances = side.own, side.distances
         assert sent is not None
         assert distances is not None
         compiled = _compiled()
         if sent is not values and not (compiled and mixing.fit(values, sent)):
             sent[...] = values
             values = sent
-        rows = side.rows or Rows(values.size)
-        heads, residues = self._parts(out, rows)
         if compiled is None:
-            _NumPy.write(sent, rows, self, offset, distances, heads, residues)
+            rows = side.rows or Rows(values.size)
+            _NumPy.write(sent, rows, self, side.key / 256, distances, *self._parts(out, rows))
         else:
-            compiled.write(values, rows, self, offset, distances, heads, residues, sent)
+            reach = ctypes.c_float(self.reach)
+            compiled.gossip_write(*self._arguments(out, side), _address(values), reach)
 
     def decode(self, message: Bytes, side: Side) -> Array:
         """The sender's x̂; wrong in the rows whose ``side.distances`` become infinite."""
@@ -115,9 +118,32 @@ class Modulo(RelativeCodec):
         near, distances = side.own, side.distances
         assert near is not None
         assert distances is not None
-        rows, offset = side.rows or Rows(near.size), side.key / 256
-        heads, residues = self._parts(message, rows)
-        (_compiled() or _NumPy).read(heads, residues, near, rows, self, offset, distances, out)
+        if (compiled := _compiled()) is not None:
+            compiled.gossip_read(*self._arguments(message, side), _address(out))
+            return
+        rows = side.rows or Rows(near.size)
+        _NumPy.read(*self._parts(message, rows), near, rows, self, side.key / 256, distances, out)
+
+    @property
+    def can_mix(self) -> bool:
+        """Whether the C loops are compiled."""
+        return _compiled() is not None
+
+    def mix(
+        self,
+        message: Bytes,
+        side: Side,
+        again: Array | None,
+        weight: float,
+        x: Scattered,
+        *,
+        renews: bool = False,
+    ) -> bool:
+        """See ``RelativeCodec``."""
+        compiled = _compiled()
+        assert compiled is not None
+        how = _address(again), ctypes.c_float(weight), int(renews)
+        return bool(compiled.gossip_mix(*self._arguments(message, side), *how, *x))
 
     def key(self, seed: int, number: int) -> int:
         """256 o."""
@@ -134,60 +160,30 @@ class Modulo(RelativeCodec):
         middle = rows.count * HEAD.itemsize
         return message[:middle].view(HEAD), message[middle:]
 
+    def _arguments(self, message: Bytes, side: Side) -> tuple[Any, ...]:
+        """Return those with which every function of ``modulo.c`` begins."""
+        assert side.own is not None
+        rows = side.rows or Rows(side.own.size)
+        of_message = _address(message), pointer(rows.sizes), ctypes.c_long(rows.count), self.bits
+        lattice = ctypes.c_float(side.key / 256), _FACTORS
+        of_node = _address(side.own), _address(side.distances)
+        return *of_message, *lattice, *of_node, threads_for(rows.size)
+
 
 WIDTHS = {"int8": Modulo(8, 2.0), "int6": Modulo(6, 1.75), "int4": Modulo(4, 1.25)}
 CODECS.update(WIDTHS)
 
 
-class _Compiled:
-    """The loops of ``modulo.c``."""
-
-    def __init__(self, library: ctypes.CDLL) -> None:
-        self._write, self._read = library.gossip_write, library.gossip_read
-        pointer, number, real = ctypes.c_void_p, ctypes.c_long, ctypes.c_float
-        rows_and_lattice: list[Any] = [pointer, number, ctypes.c_int, real, pointer]
-        self._write.argtypes = [pointer, *rows_and_lattice, pointer, real, *[pointer] * 3]
-        self._read.argtypes = [*[pointer] * 3, *rows_and_lattice, pointer, pointer]
-        self._write.restype = self._read.restype = None
-        self._factors = FACTORS.ctypes.data
-
-    def write(
-        self,
-        x: Array,
-        rows: Rows,
-        width: Modulo,
-        offset: float,
-        distances: Array,
-        heads: Array,
-        residues: Bytes,
-        sent: Array,
-    ) -> None:
-        steps = distances.ctypes.data, width.reach
-        into = heads.ctypes.data, residues.ctypes.data, sent.ctypes.data
-        sizes = rows.sizes.ctypes.data, rows.count
-        self._write(x.ctypes.data, *sizes, width.bits, offset, self._factors, *steps, *into)
-
-    def read(
-        self,
-        heads: Array,
-        residues: Bytes,
-        near: Array,
-        rows: Rows,
-        width: Modulo,
-        offset: float,
-        distances: Array,
-        out: Array | None,
-    ) -> None:
-        from_whom = heads.ctypes.data, residues.ctypes.data, near.ctypes.data
-        into = distances.ctypes.data, None if out is None else out.ctypes.data
-        sizes = rows.sizes.ctypes.data, rows.count
-        self._read(*from_whom, *sizes, width.bits, offset, self._factors, *into)
-
-
 @cache
-def _compiled() -> _Compiled | None:
-    library = load(Path(__file__).with_suffix(".c"))
-    return None if library is None else _Compiled(library)
+def _compiled() -> ctypes.CDLL | None:
+    return load(Path(__file__).with_suffix(".c"))
+
+
+def _address(array: Array | None) -> Any:
+    """Return a contiguous array as the argument of a C function, even if it is read-only."""
+    if array is None:
+        return None
+    return pointer(array) if array.flags.writeable else ctypes.c_void_p(array.ctypes.data)
 
 
 class _NumPy:

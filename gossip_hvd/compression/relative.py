@@ -16,8 +16,9 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.buffer.mixing import Array, Scattered, dtype_of
 from gossip_hvd.compression.codec import Codec, Side
+from gossip_hvd.compression.half_precision import PRECISIONS, rounded_for_mixing
 from gossip_hvd.compression.rows import RowGrid, Rows, rows_of
 
 FORGETS = 0.9
@@ -52,6 +53,42 @@ class RelativeCodec(Codec):
         """Find ``side.distances``; a codec may have a faster way than to decode."""
         self.decode(message, side)
 
+    def for_mixing(self, values: Array, message: Bytes, rows: Rows, dtype: str) -> Array:
+        """Return the values of a message as weights of this dtype are mixed with them."""
+        if (precision := PRECISIONS.get(dtype)) is None:
+            return values
+        return rounded_for_mixing(values, self.coarsest([message], rows), rows, precision)
+
+    @property
+    def can_mix(self) -> bool:
+        """Whether the codec has ``mix``."""
+        return False
+
+    def mix(
+        self,
+        message: Bytes,
+        side: Side,
+        again: Array | None,
+        weight: float,
+        x: Scattered,
+        *,
+        renews: bool = False,
+    ) -> bool:
+        """Decode a message and compute x ← x + weight · (values − side.own), in one pass.
+
+        Args:
+            message: one that has been measured.
+            side: has the distances that ``measure`` has found; they become ``completed``.
+            again: the values of the rows that could not be read, end to end.
+            weight: of the sender.
+            x: float32 tensors, none of which shares a row with another.
+            renews: whether to copy the result to ``side.own``, with zeros as padding.
+
+        Returns:
+            Whether all results are finite.
+        """
+        raise NotImplementedError
+
 
 def completed(distances: Array, theirs: Array, mine: Array, rows: Rows) -> Array:
     """The distances that ``decode`` has found, and those of the rows that it could not read.
@@ -62,10 +99,13 @@ def completed(distances: Array, theirs: Array, mine: Array, rows: Rows) -> Array
         mine: this node's.
         rows: of these values.
     """
+    unread = np.isinf(distances)
+    where, sizes = rows.values_of(unread), rows.sizes[unread]
     with np.errstate(over="ignore", invalid="ignore"):
-        difference = np.abs(theirs - mine)
-    largest = np.maximum.reduceat(difference, rows.starts)
-    return np.where(np.isinf(distances), largest, distances)
+        difference = np.abs(theirs[where] - mine[where])
+    found = distances.copy()
+    found[unread] = np.maximum.reduceat(difference, sizes.cumsum() - sizes)
+    return found
 
 
 def raise_to(variance: Array, steps: Array, rows: Rows) -> None:
@@ -115,7 +155,9 @@ class Distances:
     def learn(self, slot: str, chunk: Chunk, found: Sequence[Array], margin: float) -> None:
         """Expect at most ``margin`` times the distances that were found in this round."""
         known = self.of(slot, chunk)
+        largest = found[0] if len(found) == 1 else np.max(found, axis=0)
+        known[np.isinf(known)] = 0
+        known *= np.float32(FORGETS)
         with np.errstate(over="ignore"):
-            largest = np.float32(margin) * np.max(found, axis=0)
-        earlier = np.where(np.isfinite(known), np.float32(FORGETS) * known, 0)
-        known[...] = np.where(np.isnan(largest), np.inf, np.maximum(largest, earlier))
+            np.maximum(known, np.float32(margin) * largest, out=known)
+        known[np.isnan(known)] = np.inf

@@ -51,6 +51,16 @@ class Rows:
         """Repeat each row's entry for all its values."""
         return np.repeat(of_rows, self.sizes)
 
+    def values_of(self, chosen: Array) -> Array | slice:
+        """Return the indices of the values in those rows for which ``chosen`` is true."""
+        sizes = self.sizes[chosen]
+        if sizes.size == self.count:
+            return slice(None)
+        ends = sizes.cumsum()
+        indices: Array = np.repeat(self.starts[chosen] - ends + sizes, sizes)
+        indices += np.arange(indices.size)
+        return indices
+
 
 class RowGrid:
     """The rows of a whole model.

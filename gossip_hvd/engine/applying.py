@@ -5,6 +5,9 @@ its *change*, is computed at once, and the optimizer's step only adds it. A meth
 else with what arrives, so this holds for rounds that are X ← W X (``Method.linear``), and not for
 Adam's variance, which the method keeps from falling below zero.
 
+One peer's message of 8 bits or fewer is *fused* instead: the loop that adds to x also decodes it,
+which is as fast as reading a change from memory, and needs none.
+
 ``nan_policy`` keeps a NaN or an infinity in one node's values from spreading by this sum:
 
 - ``"raise"`` checks each chunk after it is mixed, and ends the job with an error that names the
@@ -43,8 +46,9 @@ from gossip_hvd.buffer.mixing import (
     in_one_pass,
     name_of,
 )
+from gossip_hvd.compression.relative import RelativeCodec
 from gossip_hvd.engine.chunks import ChunkState, Kind
-from gossip_hvd.engine.coders import Coder, SparseCoder
+from gossip_hvd.engine.coders import Coder, RelativeCoder, SparseCoder
 from gossip_hvd.engine.rank_context import JOINED
 from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.errors import ConfigError, NotFiniteError, PlanError
@@ -92,14 +96,14 @@ class ChunkApplier:
         """Compute the change of a chunk whose messages are complete."""
         if chunk.room is None or chunk.copy is None or chunk.slot == VARIANCE:
             return
-        arrived = self._arrived(chunk, chunk.copy)
+        sent, arrived = self._arrived(chunk, chunk.copy)
         values = [found for _, found in arrived]
         # If a value is not finite, ``apply`` must still see which node has sent it.
         raises = policy_of(self._nan_policy, chunk.slot) == "raise"
         if values and not (raises and not all(map(finite, values))):
             with np.errstate(invalid="ignore", over="ignore"):
-                difference(chunk.copy, values, [t.weight for t, _ in arrived], out=chunk.room)
-            chunk.change, chunk.received = chunk.room, []
+                difference(sent, values, [t.weight for t, _ in arrived], out=chunk.room)
+            chunk.change, chunk.received, chunk.subtracted = chunk.room, [], None
 
     @in_range(MIX)
     def apply(self, chunk: ChunkState) -> None:
@@ -110,7 +114,7 @@ class ChunkApplier:
                 with values.opened(place, [chunk.slot]) as slots, np.errstate(invalid="ignore"):
                     self._apply_sum(coder, chunk, slots)
         elif self.plain:
-            if not self._mix_into_tensors(chunk):
+            if not (self._mix_fused(chunk) if chunk.fused else self._mix_into_tensors(chunk)):
                 now, gathered = values.unpadded(chunk.slot, place)
                 self._mix(chunk, now, None, gathered)
                 if gathered:
@@ -123,7 +127,20 @@ class ChunkApplier:
         else:
             with values.opened(place, self._slots) as views:
                 self._mix(chunk, views[chunk.slot], views, chunk.slot in views.gathered)
-        chunk.received = []  # The next quantized chunk is decoded into the same memory.
+        # The next quantized chunk is decoded into the same memory.
+        chunk.received, chunk.subtracted = [], None
+
+    def _mix_fused(self, chunk: ChunkState) -> bool:
+        """Decode one peer's message into the tensors where they lie; False if that cannot be."""
+        if (x := self._values.scattered(chunk.slot, chunk.format.place)) is None:
+            return False
+        coder = cast(RelativeCoder, self._coders["relative"])
+        renews = self._spec.rules.ends_in_next_step and not chunk.pending
+        is_finite = coder.mix(chunk, x, renews=renews)
+        if not is_finite and policy_of(self._nan_policy, chunk.slot) == "raise":
+            raise refusal(self.about(chunk), self._node, chunk.received)
+        coder.mixed(chunk, None)
+        return True
 
     def _mix_into_tensors(self, chunk: ChunkState) -> bool:
         """Mix one peer's values into float32 tensors where they lie; False if that cannot be."""
@@ -159,23 +176,22 @@ class ChunkApplier:
 
     def _mix(self, chunk: ChunkState, now: Array, slots: Slots | None, gathered: bool) -> None:
         """Mix into ``now``; by the method's own arithmetic if it is given ``slots``."""
-        sent = now if chunk.copy is None else chunk.copy
         arrived: Arrived = ()
         if chunk.change is not None:
             # A codec changes the padding too, which the next copy must not keep.
             renews = not (chunk.pending or (gathered and chunk.format.encoded))
-            passes = _add_change(chunk, now, chunk.change, sent if renews else None)
+            passes = _add_change(chunk, now, chunk.change, chunk.copy if renews else None)
         elif slots is None:
-            arrived = self._arrived(chunk, sent)
+            sent, arrived = self._arrived(chunk, now)
             corrects = self._spec.predicted and not chunk.format.rounded
             passes = (_mix_predicted if corrects else _mix_plainly)(now, sent, arrived)
         elif self._stage.rule == "mean" and (first := self._first_term(chunk)) is not None:
-            arrived, passes = self._arrived(chunk, sent), False
+            (_, arrived), passes = self._arrived(chunk, now), False
             terms = {self._node: now} | {t.peer: values for t, values in arrived}
             with np.errstate(invalid="ignore"):
                 mixing.mean([terms[n] for n in sorted(terms, key=lambda n: (n != first, n))], now)
         else:
-            arrived, passes = self._arrived(chunk, sent), False
+            (sent, arrived), passes = self._arrived(chunk, now), False
             with np.errstate(invalid="ignore"):  # the policy decides about what is not finite
                 self._spec.method.apply(
                     self._spec.state, self._arrival(chunk, sent, arrived), slots
@@ -207,12 +223,13 @@ class ChunkApplier:
         self._coders[chunk.format.kind].read(chunk)
         return chunk.received
 
-    def _arrived(self, chunk: ChunkState, sent: Array) -> Arrived:
-        """The values that may be mixed."""
+    def _arrived(self, chunk: ChunkState, now: Array) -> tuple[Array, Arrived]:
+        """Return what this rank has sent, which may be ``now``, and the values to mix it with."""
         arrived = self._read(chunk)
+        sent = now if chunk.sent is None else chunk.sent
         if policy_of(self._nan_policy, chunk.slot) == "skip":
-            return healthy(self._spec.where, self._stage, sent, arrived)
-        return arrived
+            return sent, healthy(self._spec.where, self._stage, sent, arrived)
+        return sent, arrived
 
     def _arrival(self, chunk: ChunkState, sent: Array, arrived: Arrived) -> Arrival:
         return Arrival(
@@ -227,6 +244,16 @@ class ChunkApplier:
             self._spec.note,
             self._spec.plan.number,
         )
+
+
+def can_fuse(spec: RoundSpec, stage: Stage, chunk: ChunkState) -> bool:
+    """Return whether one loop of the host can decode a chunk's messages and mix it."""
+    form, ctx = chunk.format, spec.ctx
+    if not (form.kind == "relative" and len(chunk.sources) == 1 and form.own == np.float32):
+        return False
+    is_plain = stage.rule == "mix" and spec.standard and chunk.slot != VARIANCE
+    on_host = ctx.values.device is None and cast(RelativeCodec, form.codec).can_mix
+    return is_plain and on_host and ctx.nan_policy != "skip"
 
 
 def _mix_plainly(now: Array, sent: Array, arrived: Arrived) -> bool:

@@ -202,6 +202,8 @@ class ChunkState:
         room: the memory for the change, if it may be computed before it is applied.
         change: what applying it adds, if it is known; then ``received`` is no longer valid.
         copy: this rank's values as they were sent; None if memory keeps them until then.
+        subtracted: what mixing subtracts in place of ``copy``, once the messages have been read.
+        fused: True if one loop is meant to decode and to mix it, so that it has no ``room``.
         in_place: True if applying it must wait for the sends, which read the same memory.
         renewed: True if applying it has put the result into ``copy`` too, for the next round.
         detached: True if its unfinished sends have memory of their own; see ``late_sends.py``.
@@ -221,6 +223,8 @@ class ChunkState:
     change: Array | None = None
     outgoing: Bytes | None = None
     copy: Array | None = None
+    subtracted: Array | None = None
+    fused: bool = False
     in_place: bool = False
     renewed: bool = False
     detached: bool = False
@@ -232,6 +236,11 @@ class ChunkState:
 
     def __post_init__(self) -> None:
         self.key = self.slot, self.format.place.index
+
+    @property
+    def sent(self) -> Array | None:
+        """The s of x ← x + Σ w (r − s), once the messages have been read; None if it is x."""
+        return self.copy if self.subtracted is None else self.subtracted
 
     def fetched(self) -> None:
         """Wait until the host may read what this rank sends."""

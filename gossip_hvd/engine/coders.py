@@ -21,7 +21,7 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.mixing import Array, Scattered
 from gossip_hvd.buffer.numpy_compat import cast_into
 from gossip_hvd.compression.codec import Codec, Side, key_of
 from gossip_hvd.compression.relative import Distances, RelativeCodec, completed, raise_to
@@ -345,10 +345,10 @@ class Again(ChunkMessage):
     """The rows that a rank could not decode, in full, end to end.
 
     Attributes:
-        where: which values of the chunk they are.
+        unread: for each row of the chunk, whether it is one of them.
     """
 
-    where: Array | slice
+    unread: Array
 
 
 class RelativeCoder(EncodingCoder):
@@ -366,7 +366,9 @@ class RelativeCoder(EncodingCoder):
         self._distances, self._exchange = outbox.distances, outbox.exchange
         self._turn = outbox.exchange.flight, outbox.exchange.stage
         self._again: dict[tuple[ChunkState, int], Again] = {}
-        self._last: dict[tuple[ChunkState, int], tuple[Array, Array]] = {}
+        self._measured: dict[tuple[ChunkState, int], Array] = {}
+        self._kept: dict[tuple[ChunkState, int], Array] = {}
+        self._last: dict[tuple[ChunkState, int], Array] = {}
         self._found: dict[ChunkState, list[Array]] = {}
         self._steps: dict[ChunkState, Array] = {}
         self._unanswered: list[tuple[ChunkState, int, Array]] = []
@@ -412,23 +414,41 @@ class RelativeCoder(EncodingCoder):
         """See ``Coder``."""
         if state in self._found:
             return
-        rows, mine = _rows(state), self._own(state)
-        found = self._found[state] = []
+        rows, mine, codec = _rows(state), self._own(state), self._codec(state)
+        found, dtype = self._found.setdefault(state, []), state.format.place.dtype
+        assert state.outgoing is not None
+        _, own = state.format.parts(state.outgoing)
         if state.slot == VARIANCE:
-            assert state.outgoing is not None
-            _, own = state.format.parts(state.outgoing)
             messages = [own, *(data for _, data in state.received)]
-            self._steps[state] = self._codec(state).coarsest(messages, rows)
+            self._steps[state] = codec.coarsest(messages, rows)
         for i, (_, peer) in enumerate(state.sources):
             transfer, data = state.received[i]
-            known = self._last.pop((state, peer), None)
-            values, distances = self._decoded(state, data) if known is None else known
+            distances = self._measured.pop((state, peer))
+            values = self._last.pop((state, peer), self._kept.pop((state, peer), None))
+            if values is None:
+                values = codec.decode(data, self._side(state, distances))
             again = self._again.pop((state, peer), None)
             if again is not None:
-                values[again.where] = again.data.view(np.float32)
+                values[rows.values_of(again.unread)] = again.data.view(np.float32)
                 distances = completed(distances, values, mine, rows)
             found.append(distances)
-            state.received[i] = transfer, values
+            state.received[i] = transfer, codec.for_mixing(values, data, rows, dtype)
+        if (subtracted := codec.for_mixing(mine, own, rows, dtype)) is not mine:
+            state.subtracted = subtracted
+
+    def mix(self, state: ChunkState, x: Scattered, *, renews: bool) -> bool:
+        """Decode the one message of a ``fused`` chunk into x; return whether x is finite.
+
+        Afterwards the chunk has received only the rows that came in full, as all do that are not
+        finite.
+        """
+        ((_, peer),), ((transfer, data),) = state.sources, state.received
+        distances, again = self._measured.pop((state, peer)), self._again.pop((state, peer), None)
+        rows = None if again is None else again.data.view(np.float32)
+        state.received = [] if rows is None else [(transfer, rows)]
+        self._found[state], state.renewed = [distances], renews
+        side = self._side(state, distances)
+        return self._codec(state).mix(data, side, rows, transfer.weight, x, renews=renews)
 
     def mixed(self, state: ChunkState, now: Array | None) -> None:
         """Keep a second moment above its rounding, and learn how far apart the nodes are."""
@@ -448,21 +468,24 @@ class RelativeCoder(EncodingCoder):
         assert state.copy is not None
         return state.copy
 
-    def _decoded(self, state: ChunkState, data: Bytes) -> tuple[Array, Array]:
-        """The values of a message, and how far each row is from this rank's."""
-        out = state.room  # The change of the chunk will take their place.
-        if out is None or len(state.sources) > 1 or out.dtype != np.float32:
-            out = None
-        distances = np.empty(_rows(state).count, np.float32)
+    def _measure(self, state: ChunkState, peer: int, data: Bytes) -> Array:
+        """Return how far each row of a message is from this rank's; keep what that decodes."""
         self.finish(state)
-        return state.format.codec.decode(data, self._side(state, distances, out)), distances
+        codec, room = self._codec(state), state.room
+        distances = self._measured[state, peer] = np.empty(_rows(state).count, np.float32)
+        if state.fused:
+            codec.measure(data, self._side(state, distances))
+        elif room is not None and len(state.sources) == 1 and room.dtype == np.float32:
+            # The change of the chunk will take their place.
+            self._kept[state, peer] = codec.decode(data, self._side(state, distances, room))
+        else:  # Usually it is mixed next; keeping more would take another shard of memory.
+            self._last = {(state, peer): codec.decode(data, self._side(state, distances))}
+        return distances
 
     def _try(self, state: ChunkState, peer: int, data: Bytes) -> bool:
         """Answer which rows cannot be decoded, and await them; True if there are none."""
-        values, distances = self._decoded(state, data)
-        self._last = {(state, peer): (values, distances)}  # Usually it is mixed next.
-        unread = np.isinf(distances)
-        if unread.all() and self._outbox.sharded and not self._outbox.applying:
+        unread = np.isinf(self._measure(state, peer, data))
+        if self._outbox.sharded and not self._outbox.applying and unread.all():
             # In the first round this is every chunk: until they are applied it takes another shard.
             self._unanswered.append((state, peer, unread))
         else:
@@ -476,10 +499,9 @@ class RelativeCoder(EncodingCoder):
 
     def _answer(self, state: ChunkState, peer: int, unread: Array) -> None:
         if unread.any():
-            where = _where(unread, _rows(state))
-            count = state.format.size if isinstance(where, slice) else np.count_nonzero(where)
+            count = int(_rows(state).sizes @ unread)
             about = self._about("again", state, np.empty(4 * count, np.uint8))
-            self._exchange.receive_direct(Again(peer, *about, state=state, where=where))
+            self._exchange.receive_direct(Again(peer, *about, state=state, unread=unread))
         self._exchange.send_direct(
             Message(peer, *self._about("answer", state, np.packbits(unread)))
         )
@@ -489,10 +511,11 @@ class RelativeCoder(EncodingCoder):
         unread = np.unpackbits(bits, count=_rows(state).count).view(np.bool_)
         if unread.any():
             self._outbox.record("fallback", *self._turn, state.key[1], peer)
-            where = _where(unread, _rows(state))
-            about = self._about("again", state, self._own(state)[where].view(np.uint8))
+            values = self._own(state)[_rows(state).values_of(unread)]
+            about = self._about("again", state, values.view(np.uint8))
             state.pending += 1  # All rows are sent from where they lie.
-            self._exchange.send_direct(Again(peer, *about, state=state, where=where), reported=True)
+            again = Again(peer, *about, state=state, unread=unread)
+            self._exchange.send_direct(again, reported=True)
 
     def _side(self, state: ChunkState, distances: Array, out: Array | None = None) -> Side:
         if (key := self._keys.get(state.slot)) is None:
@@ -509,10 +532,6 @@ class RelativeCoder(EncodingCoder):
 def _rows(state: ChunkState) -> Rows:
     assert state.format.rows is not None
     return state.format.rows
-
-
-def _where(unread: Array, rows: Rows) -> Array | slice:
-    return slice(None) if unread.all() else rows.spread(unread)
 
 
 CODERS: dict[Kind, type[Coder]] = {

@@ -198,7 +198,7 @@ class DeviceStage(ChunkApplier):
         """Return the copies that were sent, if any are kept, and what each peer has sent."""
         by_peer = zip(*map(self._read, batch), strict=True)
         terms = [(each[0][0].weight, [values for _, values in each]) for each in by_peer]
-        return [chunk.copy for chunk in batch if chunk.copy is not None], terms
+        return [chunk.sent for chunk in batch if chunk.sent is not None], terms
 
     def _require_finite(self, batch: Batch, peak: Any) -> None:
         if math.isfinite(float(peak)) or policy_of(self._nan_policy, batch[0].slot) != "raise":

@@ -25,7 +25,7 @@ import numpy as np
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.applying import ChunkApplier, too_large
+from gossip_hvd.engine.applying import ChunkApplier, can_fuse, too_large
 from gossip_hvd.engine.backward import DeviceSource, Source
 from gossip_hvd.engine.chunks import Buffers, ChunkMessage, ChunkState, Key, SentSnapshot, aligned
 from gossip_hvd.engine.coders import Outbox, coders_of
@@ -90,6 +90,7 @@ class StageRun:
         for state in self.states:
             slot = SHARED_SLOTS.index(state.slot)
             state.tag = tag_of("data", spec.sequence, index, state.key[1], slot)
+            state.fused = can_fuse(spec, stage, state)
         self.waiting = dict(self.chunks)
         self.fetching: deque[tuple[list[ChunkState], Event]] = deque()
         self.open: dict[Key, ChunkState] = {}
@@ -291,7 +292,7 @@ class StageRun:
             form = state.format
             in_place = partial(self._values.lies_in_place, state.slot, form.place)
             if state.sources and not (means_arrive and not form.rounded and in_place()):
-                change = form.change if self._precomputes else 0
+                change = form.change if self._precomputes and not state.fused else 0
                 incoming[state.key] = len(state.sources) * form.room + change
             if spec.late or (state.destinations and (form.rounded or not in_place())):
                 outgoing[state.key] = aligned(form.copied)
@@ -346,7 +347,7 @@ class StageRun:
             # Applying it needs the note of each node that the values come from.
             state.missing += 1 + (transfer.peer in self._missing_notes)
             messages.append(ChunkMessage(peer, state.tag, data, state.key[1], state=state))
-        if self._precomputes and (form.rounded or not self._spec.predicted):
+        if self._precomputes and not state.fused and (form.rounded or not self._spec.predicted):
             room = memory[len(state.sources) * form.room :] if form.change else memory
             state.room = room[: form.size * form.wide.itemsize].view(form.wide)
         return messages

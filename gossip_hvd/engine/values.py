@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 import zlib
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -14,8 +15,15 @@ import numpy as np
 
 from gossip_hvd.buffer.device import WIDE, Device, Event, chunk_batches, cut, cut_grains, joined
 from gossip_hvd.buffer.layout import Chunk, Layout, Span
-from gossip_hvd.buffer.memory import Bytes, Memory
-from gossip_hvd.buffer.mixing import Array, accumulator, cache_blocks, dtype_of
+from gossip_hvd.buffer.memory import Bytes, FieldMemory, Memory
+from gossip_hvd.buffer.mixing import (
+    Array,
+    Scattered,
+    accumulator,
+    cache_blocks,
+    dtype_of,
+    scattered,
+)
 from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.engine.method_arrays import MethodArrays
 from gossip_hvd.methods.contract import RATE, Arrival, Context, Method, Slots, State
@@ -156,6 +164,16 @@ class Values:
                 found = self.memory.stretch(slot, start, min(end, stop))
         values = self._copy(slot, start, stop) if found is None else found
         return values.view(dtype_of(chunk.dtype)), found is None
+
+    def scattered(self, slot: str, chunk: Chunk) -> Scattered | None:
+        """Return where a chunk of float32 lies; None if a C loop cannot use it in place."""
+        memory, start, stop = self.memory, chunk.start, chunk.stop
+        if isinstance(memory, FieldMemory):
+            where = memory.float32_places(slot, start, stop)
+            return scattered(*where) if where and where[0] else None
+        found = memory.stretch(slot, start, stop)
+        place = struct.pack("3l", chunk.nbytes // 4, 0, 0)
+        return None if found is None else scattered([found], place)
 
     @contextmanager
     def opened(self, chunk: Chunk, writes: Iterable[str] = ()) -> Iterator[Views]:

@@ -66,7 +66,7 @@ def test_one_warning_and_info_name_the_cause(source, monkeypatch, caplog, variab
     assert compiled.load(source) is compiled.load(compiled.sources()[0]) is None
     (warning,) = caplog.messages
     assert cause in warning
-    assert "seven times slower" in warning
+    assert "ten times slower" in warning
     assert warning.endswith(compiled.status())
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
+import os
 from pathlib import Path
 
 import numpy as np
@@ -12,10 +13,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossip_hvd.buffer import compiled
-from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.compression import modulo
+from gossip_hvd.buffer import threads as loop_threads
+from gossip_hvd.buffer.mixing import Array, dtype_of, scattered
+from gossip_hvd.compression import half_precision, modulo
 from gossip_hvd.compression.codec import Side
 from gossip_hvd.compression.modulo import ROW, WIDTHS, Modulo, rows_of
+from gossip_hvd.compression.relative import completed
+from gossip_hvd.compression.rows import Rows
 
 widths = pytest.mark.parametrize("width", WIDTHS.values(), ids=WIDTHS)
 
@@ -132,6 +136,59 @@ def test_compiled_loops_give_the_bits_of_numpy(
         results.append([part.tobytes() for part in (message, sent, found, out)])
         monkeypatch.setattr(modulo, "_compiled", lambda: None)
     assert results[0] == results[1]
+
+
+@widths
+@pytest.mark.parametrize("threads", [1, 3])
+@pytest.mark.parametrize("renews", [False, True])
+def test_one_loop_decodes_and_mixes_as_separate_ones_do(width, threads, renews, monkeypatch):
+    """The tensors have padding, and some rows come in full."""
+    monkeypatch.setattr(modulo, "threads_for", lambda _: threads)
+    random, sizes, rows = np.random.default_rng(0), (5, 9 * ROW + 3, ROW), Rows(16, 4624, ROW)
+    own, theirs = random.normal(0, 0.01, (2, rows.size)).astype("f4")
+    known = np.resize(np.float32([0.1, 1e-4, np.inf, 0.2]), rows.count)
+    message, found = np.empty(width.nbytes(rows.size, rows), "u1"), np.empty_like(known)
+    width.encode(theirs, message, Side(7, 0, theirs, known, rows=rows))
+    side = Side(7, 0, own, found, rows=rows)
+    width.measure(message, side)
+    unread, distances = np.isinf(found), completed(found, theirs, own, rows)
+    assert unread.tolist() == [i % 4 in (1, 2) for i in range(rows.count)]
+    tensors, starts = [random.random(n, "f4") for n in sizes], (0, 16, 4640)
+    change, expected = np.float32(0.3) * (theirs - own), np.zeros_like(own)
+    for tensor, at in zip(tensors, starts, strict=True):
+        expected[at:][: tensor.size] = tensor + change[at:][: tensor.size]
+    places = np.array([sizes, (0, 0, 0), starts], "l").T.tobytes()
+    again, before = theirs[rows.spread(unread)], own.copy()
+    assert width.mix(message, side, again, 0.3, scattered(tensors, places), renews=renews)
+    for tensor, at in zip(tensors, starts, strict=True):
+        assert np.array_equal(tensor, expected[at:][: tensor.size])
+    assert np.array_equal(own, expected if renews else before)
+    assert np.array_equal(found, distances)
+
+
+@pytest.mark.parametrize("dtype", half_precision.PRECISIONS)
+def test_half_of_a_value_that_is_rounded_for_mixing_fits_16_bits(dtype, monkeypatch):
+    random, rows = np.random.default_rng(0), Rows(ROW + 32, ROW)
+    x = (random.normal(size=rows.size) * 10 ** random.uniform(-9, 3, rows.size)).astype("f4")
+    x[:4] = 0, np.inf, np.nan, 3e38
+    given = x, np.float32([1e-3, 0, 1e-7]), rows, half_precision.PRECISIONS[dtype]
+    rounded = half_precision.rounded_for_mixing(*given)
+    assert rounded[:4].tobytes() == x[:4].tobytes()
+    assert np.array_equal((rounded[4:] / 2).astype(dtype_of(dtype)).astype("f4"), rounded[4:] / 2)
+    np.testing.assert_allclose(rounded, x, rtol=0.012, atol=1e-4)
+    monkeypatch.setattr(half_precision, "_library", lambda: None)
+    assert half_precision.rounded_for_mixing(*given).tobytes() == rounded.tobytes()
+
+
+@pytest.mark.parametrize(
+    ("allowed", "ranks", "threads"), [(64, None, 4), (64, "32", 2), (1, "8", 1), (64, "128", 1)]
+)
+def test_threads_take_only_a_ranks_own_cores(allowed, ranks, threads, monkeypatch):
+    monkeypatch.setattr(os, "cpu_count", lambda: 64)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {*range(allowed)})
+    monkeypatch.setattr(os, "environ", {"LOCAL_WORLD_SIZE": ranks} if ranks else {})
+    monkeypatch.setattr(loop_threads, "own_cores", loop_threads.own_cores.__wrapped__)
+    assert (loop_threads.threads_for(10**7), loop_threads.threads_for(10**5)) == (threads, 1)
 
 
 GOLDEN = {

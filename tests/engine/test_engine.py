@@ -404,7 +404,7 @@ def test_no_order_of_delivery_changes_a_bit(cluster: Cluster, seeds: int, timing
 @pytest.mark.parametrize("wire", [None, "bfloat16", "int8"])
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float64"])
 def test_cells_that_arrive_before_the_step_give_the_same_bits(dtype: str, wire: str | None) -> None:
-    """Their changes are computed at once, and the step only adds these."""
+    """Their changes are computed at once, unless the loop that adds these also decodes them."""
     layout = Layout.equal([Field("w", dtype, 600, dtype_of(dtype).itemsize)], 2)
     weights = []
     for early in (True, False):
@@ -424,7 +424,7 @@ def test_cells_that_arrive_before_the_step_give_the_same_bits(dtype: str, wire: 
                     for f in e.rounds.flying
                     for c in f.stages[0].open.values()
                 ]
-                assert all(cell.change is not None for cell in open_cells if cell.sources)
+                assert all(c.fused or c.change is not None for c in open_cells if c.sources)
                 assert open_cells
         sim.drain()
         weights.append([e.ctx.values.memory[WEIGHTS].tobytes() for e in sim.engines])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+import ml_dtypes
 import numpy as np
 import pytest
 
@@ -14,7 +15,7 @@ from gossip_hvd.engine.chunks import largest_chunk, on_wire
 from gossip_hvd.errors import StallError
 from gossip_hvd.methods import Crossover, GossipGraD
 from gossip_hvd.methods.plan import WEIGHTS
-from gossip_hvd.simulate import Simulation
+from gossip_hvd.simulate import Simulation, VectorSimulation
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.simulated import Faults
 
@@ -136,8 +137,7 @@ def test_extra_memory_is_what_the_documents_say(wire: str, timing: str) -> None:
     share, cells = ctx.shard[0].nbytes, len(ctx.grid("segments").chunks)
     message = share * WIDTHS[wire].bits // 32 + 8 * rows_of(share // 4)
     received, sent = ctx.buffers[0].incoming.nbytes, ctx.buffers[0].outgoing.nbytes
-    changes = share if timing == "awc" else 0
-    assert changes + message <= received <= changes + message + cells * (ALIGN + 8)
+    assert message <= received <= message + cells * (ALIGN + 8)
     assert share + message <= sent <= share + message + cells * (ALIGN + 8)
 
 
@@ -195,6 +195,42 @@ def test_a_row_that_no_node_changes_stays_to_the_bit() -> None:
     beside = after[:, ROW : ROW + 64].astype(np.float64)
     assert np.abs(beside - start[ROW : ROW + 64]).max() < 0.2
     assert np.abs(beside.mean(axis=0) - start[ROW : ROW + 64]).max() < 1e-5
+
+
+@timings
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+def test_16_bit_weights_beside_changing_ones_keep_their_mean(dtype: str, timing: str) -> None:
+    """Rows of an embedding that get no gradient share their quantization step with others."""
+    random, kind = np.random.default_rng(0), dtype_of(dtype)
+    layout = Layout.equal([Field("table", dtype, 2 * ROW, 2)], 1)
+    cluster = Cluster(((0,), (1,), (2,)))
+    sim = VectorSimulation(cluster, Crossover(), layout, timing=timing, wire_dtype="int4")
+    start = random.normal(0, 0.02, 2 * ROW).astype(kind)
+    sim.values()[...], idle = start, np.arange(2 * ROW) % 4 > 0
+    for step in range(400):
+        size = 2e-3 * 0.9 ** (step % 40)  # A rare token's momentum decays.
+        moves = random.normal(0, size, (3, 2 * ROW)) * ~idle
+        sim.values()[...] = (sim.values().astype("f4") + moves).astype(kind)
+        sim.step()
+    sim.drain()
+    expected = start[idle].astype("f8")
+    moved = sim.values().astype("f8").mean(axis=0)[idle] - expected
+    assert np.linalg.norm(moved) < float(ml_dtypes.finfo(kind).eps) / 4 * np.linalg.norm(expected)
+
+
+def test_no_second_moment_stays_below_the_step_of_its_row() -> None:
+    """Rounding noise would leave some near zero, by whose root Adam then divides."""
+    random, method = np.random.default_rng(0), GossipGraD().fitted("Adam")
+    slots, scale = ("gradients", "momentum", "variance"), np.repeat([1.0, 1e-4], ROW)
+    sim = Simulation.of_vector(2, method, 2 * ROW, slots=slots, wire_dtype="int4+int8")
+    for _ in range(3):
+        variance = scale * random.random((2, 2 * ROW))
+        variance[:, ::2] = 1e-12
+        sim.fill(variance, "variance")
+        sim.step()
+    sim.drain()
+    small = (sim.nodes("variance") / scale)[:, ::2]
+    assert 0.5 / WIDTHS["int8"].reach < small.min() <= small.max() < 5 / WIDTHS["int8"].reach
 
 
 @pytest.mark.parametrize("wire", [None, "bfloat16", "float16", *WIDTHS])

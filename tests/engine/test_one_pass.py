@@ -9,6 +9,7 @@ from test_engine import UNEVEN, until_arrived
 from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import FieldMemory
+from gossip_hvd.compression import modulo
 from gossip_hvd.methods import AveragedMomentum, Crossover, GossipGraD, GossipPGA, Method
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE, WEIGHTS
 from gossip_hvd.simulate import Simulation
@@ -34,9 +35,17 @@ def test_the_bits_are_those_of_numpy(
 ) -> None:
     run, names = mixing.run, set()
     monkeypatch.setattr(mixing, "run", lambda name, *rest: names.add(name) or run(name, *rest))
+    mix = modulo.Modulo.mix
+
+    def noted(*arguments, renews):
+        names.add(renews and "renews")
+        return mix(*arguments, renews=renews)
+
+    monkeypatch.setattr(modulo.Modulo, "mix", noted)
     compiled = trained(wire_dtype, stream)
-    assert "add_twice" in names
+    assert ("renews" if wire_dtype else "add_twice") in names
     monkeypatch.setattr(mixing, "_library", lambda: None)
+    monkeypatch.setattr(modulo, "_compiled", lambda: None)
     assert compiled == trained(wire_dtype, stream)
 
 

@@ -1,9 +1,10 @@
 """Short simulated training runs of every method, timing and wire, and digests of their results.
 
 ``golden/training.json`` is what this program prints with commit 0f77ad4 on PYTHONPATH, except for
-gossip in 8 bits or fewer, whose rounding has changed after release 0.7.0. The program uses only the
-public ``Simulation``, so it runs with every release. Inputs are made from integers
-and the optimizer uses IEEE operations only, so nothing here depends on NumPy's version or libm.
+gossip in 8 bits or fewer, whose rounding has changed after release 0.7.0, and for 16-bit weights
+after 0.8.0. The program uses only the public ``Simulation``, so it runs with every release. Inputs
+are made from integers and the optimizer uses IEEE operations only, so nothing here depends on
+NumPy's version or libm.
 """
 
 from __future__ import annotations

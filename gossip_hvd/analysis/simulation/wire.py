@@ -127,6 +127,8 @@ class Rounding:
                     more[peer] += 4 * int(rows.sizes[unread].sum())
                 found[node].distances.append(distances)
             more[node] += len(peers) * -(-rows.count // 8)
+        for node, message in messages.items():
+            values[node] = codec.for_mixing(values[node], message, rows, cell.place.dtype)
         return found, more
 
     def learn(self, slot: str, cell: Chunk, found: Found, mixed: Array) -> None:

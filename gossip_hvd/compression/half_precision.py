@@ -1,0 +1,81 @@
+"""Rounds quantized values so that 16-bit weights can be mixed with them exactly.
+
+Mixing adds ½ (x̂ⱼ − x̂ᵢ) to a weight x. Nodes quantize with different step sizes, so this is noise
+even for a weight that is equal on all nodes. The noise cancels in the mean over nodes, but only if
+the sum is exact. Rounded to 16 bits, the mean would take a random walk, and a weight without a
+gradient would move by some percent in a thousand steps.
+
+So before they are mixed, all x̂ are rounded to an even multiple of the 16-bit spacing. A sender and
+its receivers compute the same values, and half of them can be added to x without an error.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from gossip_hvd.buffer import mixing
+from gossip_hvd.buffer.compiled import load
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.compression.rows import Rows
+
+MARGIN = 8.0
+"""The spacing is that of a value which is so many steps further from zero, as x may be."""
+
+EXPONENT = 0x7F800000
+"""The bits of a float32 that hold the power of two below its magnitude."""
+
+
+class Precision(NamedTuple):
+    """The constants of a 16-bit dtype.
+
+    Attributes:
+        least: its smallest normal number; smaller ones have the same spacing.
+        magic: 1.5 · 2²³ times the spacing at 1. Adding and subtracting it rounds to that spacing.
+    """
+
+    least: float
+    magic: float
+
+
+PRECISIONS = {
+    "bfloat16": Precision(2.0**-126, 1.5 * 2.0**16),
+    "float16": Precision(2.0**-14, 1.5 * 2.0**13),
+}
+
+
+def rounded_for_mixing(values: Array, steps: Array, rows: Rows, precision: Precision) -> Array:
+    """Return a rounded copy of x̂.
+
+    It is rounded to the spacing first. That restores x itself if the step is smaller, so equal
+    weights give equal results.
+
+    Args:
+        values: x̂, in float32.
+        steps: with which their sender has quantized each row; 0 where it has not.
+        rows: of the values.
+        precision: of the weights.
+    """
+    with np.errstate(over="ignore"):
+        margins = (MARGIN * steps).astype(np.float32)
+    if mixing.fit(values) and (library := _library()) is not None:
+        out = np.empty_like(values)
+        of_rows = ctypes.c_long(rows.count), *map(mixing.pointer, (rows.sizes, margins))
+        constants = map(ctypes.c_float, precision)
+        library.gossip_round(*of_rows, *constants, *map(mixing.pointer, (values, out)))
+        return out
+    with np.errstate(over="ignore", invalid="ignore"):
+        sizes = np.abs(values) + rows.spread(margins)
+        powers = (sizes.view(np.int32) & EXPONENT).view(np.float32)
+        once = np.maximum(powers, np.float32(precision.least)) * np.float32(precision.magic)
+        twice = once + once
+        return np.where(np.isfinite(twice), values + once - once + twice - twice, values)
+
+
+@cache
+def _library() -> ctypes.CDLL | None:
+    return load(Path(__file__).with_suffix(".c"))
