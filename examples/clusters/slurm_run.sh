@@ -4,12 +4,17 @@
 #         sh -c 'exec python train.py --output_dir out/$SLURM_NODEID'
 # Each machine needs its own output folder. It has one task, which starts a process for each GPU.
 # The task's cores serve all ranks of its machine. Options of sbatch beat the lines below.
+# Ask for cores and memory there, by --cpus-per-task or --cpus-per-gpu, and by --mem or its relatives.
+# If one of these stood below, Slurm would refuse the others.
 #SBATCH --job-name=gossip
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
-#SBATCH --cpus-per-task=32
-#SBATCH --mem-per-cpu=2G
+#SBATCH --mincpus=8
 #SBATCH --time=01:00:00
+
+if ((SLURM_CPUS_ON_NODE == 1)); then
+    echo "Each task has one core, also for its data loaders. Give sbatch --cpus-per-task=32." >&2
+fi
 
 GOSSIP_HVD_SECRET=$(gossip_hvd secret) || exit
 export GOSSIP_HVD_SECRET

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
+import stat
 import subprocess
 import tempfile
 import time
@@ -21,7 +22,8 @@ CONFIGURATION = """
 ClusterName=tests
 SlurmctldHost=slurm0
 SlurmUser=root
-NodeName=slurm[0-2] CPUs=64 RealMemory=262144
+NodeName=slurm[0-2] CPUs=64 RealMemory=262144 Gres=gpu:2
+GresTypes=gpu
 PartitionName=all Nodes=ALL Default=YES
 # Jobs share hosts, whatever the real number of cores.
 SelectType=select/cons_tres
@@ -117,6 +119,9 @@ def running_cluster():
         hosts = stack.enter_context(Testbed(3, name="slurm", network=41))
         (state / "slurm.conf").write_text(CONFIGURATION.format(state=state, plugins=plugins))
         (state / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # v2 needs systemd.
+        for number in range(2):  # Slurm takes any device file for a GPU.
+            os.mknod(state / f"gpu{number}", stat.S_IFCHR | 0o600, os.stat(os.devnull).st_rdev)
+        (state / "gres.conf").write_text(f"Name=gpu File={state}/gpu[0-1]\n")
         cluster = Cluster(hosts, state / "slurm.conf")
         cluster.run("mungekey", "--create", f"--keyfile={state}/munge.key")
         files = [f"--{kind}-file={state}/munge.{kind}" for kind in ("key", "pid", "log", "seed")]
