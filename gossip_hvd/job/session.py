@@ -48,8 +48,7 @@ from gossip_hvd.transport import FAR
 from gossip_hvd.transport.backlog import tcp_sockets
 from gossip_hvd.transport.emulated import EmulatedLink
 from gossip_hvd.transport.mpi.implementations import launcher_rank
-from gossip_hvd.transport.mpi.paths import near_connections
-from gossip_hvd.transport.rdma import unused_rdma_warning
+from gossip_hvd.transport.rdma import RdmaMonitor, active_devices, near_connections
 from gossip_hvd.transport.sockets.communicator import Network
 from gossip_hvd.transport.world import World
 
@@ -186,7 +185,7 @@ def init(
             )
         not_of_the_job = tcp_sockets()
         _session = _start(arguments, network, fault_tolerant)
-        _warn_of_unused_rdma(_session, tcp_sockets() - not_of_the_job)
+        _watch_for_unused_rdma(_session, tcp_sockets() - not_of_the_job)
         hand_down(lambda: {name: number(name) for name in NUMBERS} if _session else {})
         if (folder := setting("OBSERVE")) is not None:
             _session.observe(Wanted(Path(folder)))
@@ -371,13 +370,18 @@ def _start(
         raise
 
 
-def _warn_of_unused_rdma(session: Session, sockets: set[int]) -> None:
-    """The job's TCP connections show what MPI has chosen, whatever its settings say."""
-    if session.world.rank:
+def _watch_for_unused_rdma(session: Session, sockets: set[int]) -> None:
+    """The bytes on the job's TCP connections show what MPI has chosen, whatever its settings."""
+    if session.world.rank or not active_devices():
         return
-    over_mpi = type(session.world) is World  # Its subclasses use this library's sockets.
-    if warning := unused_rdma_warning(near_connections(sockets, FAR), over_mpi=over_mpi):
-        log.warning("gossip_hvd: %s", warning)
+    recorders = session.watch.activity.recorders
+    monitor = RdmaMonitor(
+        lambda: near_connections(sockets, FAR),
+        lambda: sum(record.bytes_sent for record in list(recorders)),
+        over_mpi=type(session.world) is World,  # Its subclasses use this library's sockets.
+    )
+    session.watch.add_listener(monitor)
+    session.closers["rdma"] = monitor.close  # The watch holds only a weak reference.
 
 
 def _set_up_the_log() -> None:

@@ -24,9 +24,9 @@ LINUX_OPTIONS = {
 }
 """Linux's numbers. A Python that was built with old headers, as conda-forge's are, lacks names."""
 
-TCP_INFO = struct.Struct("68xI28xI44xI4xI56xI")
-"""``tcpi_rtt``, ``tcpi_total_retrans``, ``tcpi_min_rtt``, ``tcpi_data_segs_out`` and
-``tcpi_dsack_dups`` in Linux's ``struct tcp_info``."""
+TCP_INFO = struct.Struct("68xI28xI16xQ20xI4xI56xI")
+"""``tcpi_rtt``, ``tcpi_total_retrans``, ``tcpi_bytes_acked``, ``tcpi_min_rtt``,
+``tcpi_data_segs_out`` and ``tcpi_dsack_dups`` in Linux's ``struct tcp_info``."""
 
 
 class TcpInfo(NamedTuple):
@@ -37,12 +37,14 @@ class TcpInfo(NamedTuple):
         recent_round_trip: their moving average, which includes the time in queues.
         sent: packets with data.
         lost: packets that were sent again, without those that the receiver turned out to have.
+        delivered: bytes that the other end has acknowledged.
     """
 
     round_trip: float | None = None
     recent_round_trip: float = 0.0
     sent: int = 0
     lost: int = 0
+    delivered: int = 0
 
 
 def set_option(connection: socket.socket, name: str, value: int | bytes) -> bool:
@@ -59,9 +61,9 @@ def set_option(connection: socket.socket, name: str, value: int | bytes) -> bool
 def tcp_info(connection: socket.socket) -> TcpInfo:
     """Return the kernel's measurements; they are empty on other systems than Linux."""
     data = _linux_option(connection, "TCP_INFO", TCP_INFO.size).ljust(TCP_INFO.size, bytes(1))
-    recent, resent, microseconds, sent, needless = TCP_INFO.unpack(data)
+    recent, resent, delivered, microseconds, sent, needless = TCP_INFO.unpack(data)
     round_trip = microseconds / 1e6 if 0 < microseconds < 0xFFFFFFFF else None
-    return TcpInfo(round_trip, recent / 1e6, sent, max(0, resent - needless))
+    return TcpInfo(round_trip, recent / 1e6, sent, max(0, resent - needless), delivered)
 
 
 def congestion_control(connection: socket.socket) -> str:

@@ -56,7 +56,7 @@ def test_a_horovod_script_saves_at_the_end_and_resumes(slurm, tmp_path, launcher
 RESOURCES = """
 import json, os
 names = ["OMP_NUM_THREADS", "OMPI_MCA_pml", "OMPI_MCA_btl"]
-names += ["SLURM_CPUS_PER_TASK", "SLURM_MEM_PER_CPU"]
+names += ["SLURM_CPUS_ON_NODE", "CUDA_VISIBLE_DEVICES"]
 found = {"cores": len(os.sched_getaffinity(0))} | {name: os.environ.get(name) for name in names}
 os.write(1, f"has {json.dumps(found)}\\n".encode())
 """
@@ -71,23 +71,45 @@ def resources(slurm, folder, *command, environ=None):
     return job
 
 
-@pytest.mark.parametrize(
-    ("script", "arguments", "cores"),
-    [("slurm.sh", [], 8), ("slurm_torchrun.sh", [], 32), ("slurm_run.sh", ["--", "python"], 32)],
-)
-def test_each_script_asks_for_cores_and_memory(slurm, tmp_path, script, arguments, cores):
-    job = resources(slurm, tmp_path, "--ntasks-per-node=1", SCRIPTS / script, *arguments)
+ARGUMENTS = {"slurm.sh": [], "slurm_torchrun.sh": [], "slurm_run.sh": ["--", "python"]}
+
+
+@pytest.mark.parametrize("script", ARGUMENTS)
+def test_each_script_asks_for_cores(slurm, tmp_path, script):
+    job = resources(slurm, tmp_path, "--ntasks-per-node=1", SCRIPTS / script, *ARGUMENTS[script])
     assert len(job.found) == 2, job.text
+    assert "has one core" not in job.text
     for rank in job.found:
-        assert rank["cores"] >= min(cores, len(os.sched_getaffinity(0)))
-        assert (rank["SLURM_CPUS_PER_TASK"], rank["SLURM_MEM_PER_CPU"]) == (f"{cores}", "2048")
+        assert rank["cores"] >= min(8, len(os.sched_getaffinity(0)))
+        assert rank["SLURM_CPUS_ON_NODE"] == "8"
         assert rank["OMPI_MCA_pml"] == slurm.environ.get("OMPI_MCA_pml")
+
+
+@pytest.mark.parametrize("script", ARGUMENTS)
+def test_each_script_takes_the_usual_options_for_cores_and_memory(slurm, script):
+    for memory in "--mem=32G", "--mem=0", "--mem-per-cpu=1G", "--mem-per-gpu=16G":
+        for cores in "--cpus-per-task=4", "--cpus-per-gpu=4":
+            slurm.run("sbatch", "--test-only", "--gpus-per-node=2", memory, cores, SCRIPTS / script)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--gpus-per-node=2 --cpus-per-task=1",
+        "--gpus-per-task=1 --cpus-per-gpu=4 --mem-per-gpu=1G",
+        "--gpus=4 --gpu-bind=single:1 --cpus-per-task=4 --mem=8G",
+    ],
+)
+def test_each_rank_sees_all_gpus_of_its_machine(slurm, tmp_path, options):
+    job = resources(slurm, tmp_path, *options.split(), SCRIPTS / "slurm.sh")
+    assert [rank["CUDA_VISIBLE_DEVICES"] for rank in job.found] == ["0,1"] * 4, job.text
+    assert ("has one core" in job.text) == options.endswith("task=1")
 
 
 def test_the_cluster_enforces_cores_and_memory(slurm, tmp_path):
     assert slurm.submit(tmp_path, "--wrap=env -u OMP_NUM_THREADS nproc").ends().text == "1\n"
     program = "import time; held = b'1' * (200 << 20); time.sleep(600)"
-    options = ["--nodes=1", "--ntasks-per-node=1", "--cpus-per-task=1", "--mem-per-cpu=100M"]
+    options = ["--nodes=1", "--ntasks-per-node=1", "--cpus-per-task=1", "--mem=100M"]
     slurm.submit(tmp_path, *options, SCRIPTS / "slurm.sh", "-c", program).wait_for("memory limit")
 
 
@@ -98,11 +120,12 @@ def test_the_users_settings_stay(slurm, tmp_path):
 
 
 BESIDE_RDMA = """
-import pathlib
+import pathlib, sys, torch
 import gossip_hvd.torch as hvd
 from gossip_hvd.transport import rdma
 rdma.DEVICES = pathlib.Path("devices")
 hvd.init()
+hvd.broadcast(torch.ones(int(sys.argv[1])), 0)
 """
 
 
@@ -111,8 +134,10 @@ def test_a_job_over_tcp_beside_an_rdma_device_says_so(slurm, tmp_path):
     port.mkdir(parents=True)
     (port / "state").write_text("4: ACTIVE\n")
     (tmp_path / "job.py").write_text(BESIDE_RDMA)
-    job = slurm.submit(tmp_path, *TWO_TASKS, SCRIPTS / "slurm.sh", "job.py").ends()
-    assert job.text.count("mlx5_0 is active. Start the job by `mpirun --mca pml ucx`") == 1
+    advice = "mlx5_0 is active. With Open MPI, start the job by `mpirun --mca pml ucx`"
+    for values, warnings in (1, 0), (1 << 20, 1):
+        job = slurm.submit(tmp_path, *TWO_TASKS, SCRIPTS / "slurm.sh", "job.py", values).ends()
+        assert job.text.count(advice) == warnings, job.text
 
 
 def test_keras(slurm, tmp_path):

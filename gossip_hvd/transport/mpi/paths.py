@@ -148,15 +148,6 @@ def near_sockets(sockets: Iterable[int], limit: float) -> set[int]:
     return {descriptor for descriptor, _, peer, _ in found if peer in near}
 
 
-def near_connections(sockets: Iterable[int], limit: float) -> list[tuple[str, str]]:
-    """The addresses of both ends of those connections whose round trip is below ``limit``."""
-    return [
-        (here, peer)
-        for _, here, peer, seconds in _connections(sockets)
-        if seconds is not None and seconds < limit
-    ]
-
-
 def _connections(sockets: Iterable[int]) -> Iterator[tuple[int, str, str, float | None]]:
     """Descriptor, the addresses of both ends, and the shortest round trip, if there was one."""
     for descriptor in sockets:
