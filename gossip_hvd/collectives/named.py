@@ -10,6 +10,7 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -146,6 +147,13 @@ class NamedOperations(ABC):
     def _begin_to_join(self) -> Handle:
         """Let the other ranks know that this one is out of data."""
 
+    def count_request(self) -> Place | None:
+        """Count a request for an operation over all ranks, also one that Horovod carries out."""
+        return None
+
+    def count_complete(self, place: Place | None) -> None:  # noqa: B027
+        """Note that all ranks have asked for the operation at this place."""
+
     def renumber(self) -> None:  # noqa: B027
         """Count from the start again, if some ranks can have made fewer calls."""
 
@@ -171,6 +179,10 @@ class Place(NamedTuple):
     key: str
     sequence: int
     partners: tuple[int, ...]
+
+    def added_to(self, facts: Facts) -> Facts:
+        """Return the facts of a wait for this operation."""
+        return replace(facts, key=self.key, sequence=self.sequence, partners=self.partners)
 
 
 class Handle:
@@ -237,8 +249,8 @@ class Handle:
     def facts(self) -> Facts:
         """Who waits for what."""
         text = f"rank {self._rank} waits for {self.request.kind} {self.request.name!r}"
-        key, sequence, partners = self.place or ("", 0, ())
-        return Facts(text, key=key, sequence=sequence, known_by=self._known_by(), partners=partners)
+        facts = Facts(text, known_by=self._known_by())
+        return self.place.added_to(facts) if self.place else facts
 
     def moved(self) -> int:
         """A number that changes with every progress."""

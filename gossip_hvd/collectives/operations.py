@@ -126,7 +126,10 @@ class Operations(NamedOperations):
                     "tensor, use a different tensor name."
                 )
             self._asked[key] = asked
-            self._count(handle)
+            if kind in ("join", "shutdown"):  # From now on this rank takes part without requests.
+                self._watch.activity.operations = None
+            elif not request.members:
+                handle.place = self.count_request()
             self._channel.new.append(packed(request, inputs, self.rank))
         if not awaited:
             self._work.set()
@@ -147,14 +150,15 @@ class Operations(NamedOperations):
         self._complete = 0  # those of them that all ranks have asked for
         self._watch.activity.operations = self._calls
 
-    def _count(self, handle: Handle) -> None:
-        """Count a request over all ranks; a rank that has joined takes part without any."""
-        request, activity = handle.request, self._watch.activity
-        if request.kind in ("join", "shutdown"):
-            activity.operations = None
-        elif not request.members and (calls := activity.operations) is not None:
-            calls.begun += 1
-            handle.place = Place(calls.key, self._complete + 1, self._others)
+    def count_request(self) -> Place | None:  # noqa: D102 - inherits its text
+        if self._watch.activity.operations is None:
+            return None
+        self._calls.begun += 1
+        return Place(self._calls.key, self._complete + 1, self._others)
+
+    def count_complete(self, place: Place | None) -> None:  # noqa: D102 - inherits its text
+        if place is not None and place.key == self._calls.key:
+            self._complete += 1
 
     def _report(self, reports: Sequence[StepReport]) -> None:
         self._channel.new.extend(reports)
@@ -306,9 +310,8 @@ class Operations(NamedOperations):
         """What this rank asked for under a response's name; None if it has joined."""
         with self._lock:
             asked = self._asked.pop((response.request.members, response.request.name), None)
-            place = asked.handle.place if asked is not None else None
-            if place is not None and place.key == self._calls.key and response.order:
-                self._complete += 1
+            if asked is not None and response.order:
+                self.count_complete(asked.handle.place)
             return asked
 
     def _end(self, error: BaseException) -> None:

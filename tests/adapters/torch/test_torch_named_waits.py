@@ -79,6 +79,15 @@ CASES = {
         code=1,
         says=(*DEADLOCK, "rank 0 waits for allreduce", "at: average_parameters"),
     ),
+    "a rank stops early in scope world": Case(
+        "hvd.shutdown()\nhvd.init(node_size=1, horovod_scope='world')"
+        + STOPS_EARLY.format(
+            each_step="hvd.allreduce(loss.detach())", at_the_end="hvd.average_parameters(model)"
+        ),
+        ranks=2,
+        code=1,
+        says=(*DEADLOCK, "to allreduce", "at: average_parameters"),
+    ),
     "a rank averages a metric early": Case(
         STOPS_EARLY.format(each_step="", at_the_end="hvd.allreduce(loss.detach(), name='test')"),
         ranks=2,

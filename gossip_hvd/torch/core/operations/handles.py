@@ -18,15 +18,17 @@ from horovod.common.exceptions import HorovodInternalError
 
 from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.executor import share_of
-from gossip_hvd.collectives.named import Handle
+from gossip_hvd.collectives.named import Handle, Place
 from gossip_hvd.collectives.reductions import OVER_THE_WORLD, reduction
 from gossip_hvd.errors import failing_as
+from gossip_hvd.failures.waits import Facts
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.backend import countable, on_supported_device, watched
 from gossip_hvd.torch.core.operations.process_sets import (
     NodeProcessSet,
     horovod_set,
+    is_world,
     number_of,
     timed_if_world,
 )
@@ -151,9 +153,9 @@ def begin(
             name = session.current().operations.next_name(kind, number)
         handle = _start_horovod(kind, sources, name, set_of_horovod, grouped, inplace, details)
         done: Callable[[], bool] = partial(horovod.poll, handle)
+        place = session.current().operations.count_request() if is_world(process_set) else None
         ranks, what = process_set.ranks or (), f"{kind} {name!r}"
-        facts = partial(session.current().waits_for, ranks, what, travels=True)
-        wait: Callable[[], Any] = partial(watched, handle, facts)
+        wait: Callable[[], Any] = partial(_wait_for_horovod, handle, ranks, what, place)
     else:
         ours, wait = _start_ours(kind, sources, name, number_of(process_set), inplace, details)
         done = partial(attrgetter("done"), ours)
@@ -173,6 +175,19 @@ def begin(
         return tuple(outputs) if grouped else outputs[0]
 
     return Pending(done, result, ours)
+
+
+def _wait_for_horovod(handle: int, ranks: Sequence[int], what: str, place: Place | None) -> Any:
+    """Return the result of an operation of Horovod's, under the watchdog."""
+    current = session.current()
+
+    def facts() -> Facts:
+        found = current.waits_for(ranks, what, travels=True)
+        return place.added_to(found) if place else found
+
+    result = watched(handle, facts)
+    current.operations.count_complete(place)
+    return result
 
 
 def _deliver(tensor: torch.Tensor, result: torch.Tensor, inplace: bool) -> torch.Tensor:
