@@ -42,7 +42,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("observe", "rendezvous"),
     ("engine/state",),
     ("engine", "collectives", "settings"),
-    ("transport/sockets",),
+    ("transport/sockets", "tuning"),
     ("transport/world",),
     ("transport/mpi", "transport/simulated"),
     ("methods", "transport"),

@@ -20,10 +20,10 @@ from pathlib import Path
 from gossip_hvd.engine.backward import why_it_blocks
 from gossip_hvd.engine.device_stage import runs_on_device
 from gossip_hvd.methods import METHODS, Method, method_of
-from gossip_hvd.methods.choices import CHOICES, FEW, Choice
 from gossip_hvd.methods.recipes import RECIPES
 from gossip_hvd.methods.registry import ALIASES
 from gossip_hvd.methods.support import why_no_keras_sgd, why_no_node_loss, why_no_tape
+from gossip_hvd.tuning.choices import CHOICES, FEW, Choice
 
 ROOT = Path(__file__).resolve().parent.parent
 MARKED = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end of table -->)", re.DOTALL)
@@ -57,9 +57,7 @@ LATE_COST = "[some accuracy](results.md#late-machines), or more steps"
 
 DEFAULT = (
     "Without an option, a job runs Crossover-SGD as its paper defines it, which loses "
-    "[little accuracy](results.md#accuracy) on up to 16 nodes. It draws a peer for each segment of "
-    "the model, so nearly every node is a peer in every step, and it gains next to nothing against "
-    "late machines."
+    "[little accuracy](results.md#accuracy) on up to 16 nodes."
 )
 
 LEGEND = (

@@ -8,8 +8,8 @@ from fractions import Fraction
 from typing import Any, Literal
 
 from benchmarks.testbed import BURST
-from gossip_hvd.methods.choices import CHOICES
 from gossip_hvd.methods.plan import DELAYED
+from gossip_hvd.tuning.choices import CHOICES
 
 OPTIONS: dict[str, Mapping[str, Any]] = {
     **{row.name: row.arguments for row in CHOICES if row.timing == DELAYED and not row.segments},

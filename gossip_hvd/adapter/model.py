@@ -23,14 +23,15 @@ from gossip_hvd.adapter.skipped_steps import SkippedSteps
 from gossip_hvd.advice import either, name_of
 from gossip_hvd.buffer.layout import Layout, bucket_bytes
 from gossip_hvd.buffer.memory import Memory
+from gossip_hvd.engine.autotune.link_tuner import LinkTuner
+from gossip_hvd.engine.autotune.ratio_tuner import RatioTuner
+from gossip_hvd.engine.autotune.tuner import JobTuners, Tuner
 from gossip_hvd.engine.backward import Source, why_it_blocks
-from gossip_hvd.engine.choice import AUTO, Choice
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.notices import Warn
 from gossip_hvd.engine.progress import Operation, Steps, ThreadProgress, drive
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.state import begin_at
-from gossip_hvd.engine.tuner import AutoTuner, MethodTuner
 from gossip_hvd.errors import BrokenOffError, ConfigError
 from gossip_hvd.failures.children import in_child
 from gossip_hvd.failures.interrupts import put_off
@@ -38,15 +39,19 @@ from gossip_hvd.failures.waits import while_waiting
 from gossip_hvd.job.context import Session
 from gossip_hvd.job.screen import report_transfer_once
 from gossip_hvd.methods import Method
-from gossip_hvd.methods.plan import WEIGHTS, of_method
+from gossip_hvd.methods.plan import WEIGHTS, of_method, plain_name
+from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.observe.waits import with_waits_marked
 from gossip_hvd.profiling import drive_in_ranges
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.recorder import Recorder
+from gossip_hvd.tuning.config import ExchangeConfig
+from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 log = logging.getLogger("gossip_hvd")
 _counter = itertools.count()
+_tuners = JobTuners()
 
 WITHOUT_STEP = 32
 """Rounds without a step after which it is said that weights only change in steps."""
@@ -81,6 +86,7 @@ class Model:
         warn: the reporter of its checks, for the engines that are built from then on.
         ended: whether its job has been shut down.
         sharded: whether each rank of a node holds another part of the model.
+        optimizer_kind: for the tuners of the engines that are built from then on.
         number: counts the models of this process.
         skipped: rounds that have run without a step since the last step.
         key: prefix of operations' names; equal on all ranks, and different for every model.
@@ -99,6 +105,7 @@ class Model:
     skipped_steps: SkippedSteps | None = None
     check_start: Callable[[], None] | None = None
     merged_weights: MergedWeights | None = None
+    optimizer_kind = OptimizerKind.SGD
     _built: Engine | None = None
     ended = sharded = in_rounds = False
 
@@ -242,18 +249,26 @@ class Model:
                 batch=2 * self.batch_bytes,  # A batch's last bucket may exceed it.
             )
 
-        segments = AUTO if chosen.auto_segments else None
-        asked, tuner = Choice(chosen.timing, chosen.wire_dtype, segments), None
-        if AUTO in asked and not self.method.reduces_late(of_method(asked.timing)):
-            tells = self.session.notices.tells
-            tuner = AutoTuner(self.method, asked, tells, times_peers=chosen.is_auto_recipe)
-        if self.method.needs.shared and AUTO in self.method.options().values():
-            tuner = MethodTuner(self.method, asked, self.session.notices.tells)
-        how = {"timing": chosen.timing, "staleness": chosen.staleness, "tuner": tuner}
+        how = {"timing": chosen.timing, "staleness": chosen.staleness, "tuner": self._tuner()}
         how["sharded"] = self.sharded
         return self._new_engine(
             make_context, memory, seed=chosen.seed, progress=progress, warn=self.warn, **how
         )
+
+    def _tuner(self) -> Tuner:
+        method, options, say = self.method, self.options, self.session.notices.tells
+        common: dict[str, Any] = {
+            "given": options.given,
+            "optimizer": self.optimizer_kind,
+            "job": _tuners,
+        }
+        if method.needs.shared and AUTO in method.options().values():
+            return RatioTuner(say, **common)
+        segments = AUTO if options.auto_segments else None
+        asked = ExchangeConfig(plain_name(options.timing), options.wire_dtype, segments)
+        if AUTO in asked and not method.reduces_late(of_method(asked.timing)):
+            return LinkTuner(method, asked, say, times_peers=options.is_auto_recipe, **common)
+        return Tuner(**common)
 
     # The events of a step, in their order ------------------------------------------------------
 

@@ -13,15 +13,15 @@ from gossip_hvd.collectives.reductions import OF_A_NODE, reduction
 from gossip_hvd.compression.codec import CODECS
 from gossip_hvd.engine.applying import NAN_POLICIES
 from gossip_hvd.engine.backward import why_it_blocks
-from gossip_hvd.engine.choice import AUTO, can_share_peers
 from gossip_hvd.engine.chunks import wire_dtypes
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.job.notices import Start
 from gossip_hvd.methods import Method, method_of
-from gossip_hvd.methods.plan import BACKWARD, LONGEST, PAPERS, TIMINGS, WEIGHTS
-from gossip_hvd.methods.recipes import RECIPES, take_recipe
+from gossip_hvd.methods.plan import BACKWARD, LONGEST, PAPERS, TIMINGS
+from gossip_hvd.methods.recipes import AUTO, RECIPES, take_recipe
 from gossip_hvd.settings import given, setting
 from gossip_hvd.transport.traffic import Traffic
+from gossip_hvd.tuning.config import open_options
 
 PROGRESS = ("auto", "thread", "hooks")
 FEWEST_ASKS = 4
@@ -53,7 +53,7 @@ class EngineOptions:
         timing: ``"backward"`` overlaps the exchange with the backward pass; ``"atc"`` (given as
             ``"blocking"`` too) exchanges after the local step; ``"awc"`` (``"delayed"``) exchanges
             during the next forward and backward, and merges at their end. With ``"auto"``, here or
-            as ``wire_dtype``, the job measures its link and chooses (``engine.tuner``).
+            as ``wire_dtype``, the job measures its link and chooses (``tuning/``).
         staleness: with ``"awc"``, how many rounds late an exchange may be merged; nodes then mix
             more slowly (see ``damping`` in ``methods/plan.py``).
         wire_dtype: ``"int8"``, ``"int6"`` or ``"int4"`` sends each weight in so many bits, relative
@@ -70,6 +70,7 @@ class EngineOptions:
             at every gradient, which need no thread; ``"auto"`` is ``"thread"``.
         is_auto_recipe: whether the program has asked for ``recipe="auto"``; no option by itself.
         auto_segments: whether that recipe may give all segments one peer; no option either.
+        given: which of ``timing``, ``wire_dtype`` and ``segments`` the program gives, for advice.
     """
 
     seed: int = 0
@@ -82,6 +83,7 @@ class EngineOptions:
     progress: str = "auto"
     is_auto_recipe: bool = field(default=False, metadata={"derived": True})
     auto_segments: bool = field(default=False, metadata={"derived": True})
+    given: tuple[str, ...] = field(default=(), compare=False, metadata={"derived": True})
 
     @classmethod
     def names(cls) -> list[str]:
@@ -168,10 +170,14 @@ def choose(
     method, default = take_recipe(method, options), options.get("timing") is None
     common = EngineOptions.take(options)
     chosen = method_of(setting("METHOD", method), EngineOptions.names(), **options)
+    is_given = {
+        "timing": not default,
+        "wire_dtype": common.wire_dtype is not None,
+        "segments": not isinstance(segments, DefaultSegments),
+    }
+    common = replace(common, given=tuple(name for name in is_given if is_given[name]))
     if recipe == AUTO:
-        common = _left_to_the_tuner(chosen, common, default_timing=default)
-        is_open = isinstance(segments, DefaultSegments) and can_share_peers(chosen)
-        common = replace(common, is_auto_recipe=True, auto_segments=is_open)
+        common = _left_to_the_tuner(chosen, common)
         default = default and common.timing != AUTO
     if chosen.needs.shared:
         common, default = _for_a_shared_model(chosen, common, default=default), False
@@ -206,17 +212,16 @@ def recipe_from_environment(
     return {"recipe": recipe}
 
 
-def _left_to_the_tuner(
-    method: Method, given: EngineOptions, *, default_timing: bool
-) -> EngineOptions:
-    """Set timing and wire to ``"auto"`` where the program leaves them open and they matter."""
-    needs = method.needs
-    can_delay = "awc" in needs.timings and needs.late and needs.gossiped
-    if default_timing and (can_delay or method.delayed().reduces_late("awc")):
-        given = replace(given, timing=AUTO)
-    if given.wire_dtype is None and WEIGHTS in needs.gossiped:
-        given = replace(given, wire_dtype=AUTO)
-    return given
+def _left_to_the_tuner(method: Method, options: EngineOptions) -> EngineOptions:
+    """Set options to ``"auto"`` where the program leaves them open and they matter."""
+    names = open_options(method, options.given)
+    return replace(
+        options,
+        timing=AUTO if "timing" in names else options.timing,
+        wire_dtype=AUTO if "wire_dtype" in names else options.wire_dtype,
+        auto_segments="segments" in names,
+        is_auto_recipe=True,
+    )
 
 
 def _for_a_shared_model(method: Method, given: EngineOptions, *, default: bool) -> EngineOptions:

@@ -267,8 +267,8 @@ def _print_steps(report: BenchResults) -> None:
             texts=3,
         )
     if report.advice:
-        out.print(f"Recommended: {report.advice.arguments}", style="bold")
-        out.print(report.advice.reason)
+        out.print(f"Recommended: {report.advice.to_type}", style="bold")
+        out.print(f"{report.advice.about_auto} {report.advice.reason}".strip())
 
 
 def _rate(rate: float) -> str:

@@ -33,7 +33,6 @@ from gossip_hvd.commands.tables import console, show
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.collector import collector_paused
 from gossip_hvd.methods import METHODS, Method, Sparse, method_of
-from gossip_hvd.methods.choices import NODE_LOSS
 from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.quantities import (
     bits_per_second,
@@ -46,6 +45,8 @@ from gossip_hvd.quantities import (
 )
 from gossip_hvd.serialization.json_values import as_json
 from gossip_hvd.settings import refuse_unknown
+from gossip_hvd.tuning.choices import NODE_LOSS
+from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 NAME = "plan"
 HELP = "say whether several machines are faster than one, and what to type"
@@ -77,6 +78,7 @@ OF_COSTS = (
     "speeds",
     "batch_size",
     "framework",
+    "optimizer",
     "device",
     "equal_gradients",
     "node_loss",
@@ -129,6 +131,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--framework",
         choices=("pytorch", "keras"),
         help="of the program; by default PyTorch",
+    )
+    add(
+        "--optimizer",
+        choices=[kind.value for kind in OptimizerKind],
+        help="sgd (the default), adaptive such as Adam, or corrected: adaptive with lr_correction",
     )
     flag = partial(add, action="store_const", const=True)
     flag("--equal-gradients", help="the script needs the same gradient on all nodes")
@@ -294,7 +301,8 @@ def _situation(given: argparse.Namespace, unequal: UnequalMachines | None) -> Si
     if sizes:
         require_at_most(ranks * max(sizes), RANKS, "ranks in a site", "Give smaller --sites.")
     keras = given.framework == "keras"
-    return Situation(job, speeds, sizes, keras, bool(given.equal_gradients), unequal)
+    equal, optimizer = bool(given.equal_gradients), OptimizerKind(given.optimizer or "sgd")
+    return Situation(job, speeds, sizes, keras, equal, unequal, optimizer=optimizer)
 
 
 def _pcie(given: argparse.Namespace) -> float | None:
@@ -383,7 +391,7 @@ def _plain(verdict: Verdict, methods: Mapping[str, Method], job: Job) -> dict[st
                 "arguments": row.text,
                 "seconds": one.seconds,
                 "late": one.late,
-                "steps": row.steps_on(job.nodes),
+                "steps": row.steps_on(job.nodes, situation.optimizer),
                 "accuracy": row.accuracy,
             }
             for row, one in advice.rows

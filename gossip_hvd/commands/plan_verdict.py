@@ -12,9 +12,10 @@ from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD
 from gossip_hvd.analysis.costs.speeds import PAYLOAD
 from gossip_hvd.analysis.costs.verdict import DEFAULT_OF_RUN, FACTORS, Situation
 from gossip_hvd.commands.tables import console
-from gossip_hvd.methods.choices import NODE_LOSS, TOLERANCE, Choice
 from gossip_hvd.methods.sparse import USUAL
 from gossip_hvd.quantities import amount, counted, figure, in_words
+from gossip_hvd.tuning.choices import NODE_LOSS, Choice
+from gossip_hvd.tuning.rule import TOLERANCE
 
 LABEL, WIDTH = 10, 100
 """Characters of a paragraph's label, and of a whole line at most."""
@@ -90,7 +91,7 @@ class Verdict:
             out.print(f"    {self.command}", style="bold", soft_wrap=True)
         elif self.pays:
             out.print("Give these arguments to the script's DistributedOptimizer or attach:\n")
-            out.print(f"    {self.situation.best.row.text}", style="bold", soft_wrap=True)
+            out.print(f"    {self.situation.advice.to_type}", style="bold", soft_wrap=True)
         else:
             out.print(self._remedies())
         paragraphs = {"A step": self._step()}
@@ -98,7 +99,7 @@ class Verdict:
             paragraphs["Batch"] = self._batch()
             paragraphs["Accuracy"] = self._accuracy()
             paragraphs["Memory"] = self._memory()
-            paragraphs["Horovod"] = self._under_horovod()
+            paragraphs["Horovod" if self.command else "Options"] = self._for_a_script()
             paragraphs["Faults"] = self._after_a_loss()
         paragraphs["Assumed"] = self._assumptions()
         out.print()
@@ -174,7 +175,7 @@ class Verdict:
             name = f"a ratio of {USUAL}"
             text = f"run takes the sparse recipe, on this link at a compression ratio of {ratio}. "
         text += f"Cost of {name}: {best.row.accuracy}."
-        steps = best.row.steps_on(situation.job.nodes)
+        steps = best.row.steps_on(situation.job.nodes, situation.optimizer)
         if steps > 1:
             text += f" The verdict counts {steps:.3g} times the steps."
         exact = next(
@@ -202,14 +203,16 @@ class Verdict:
             f"On a full GPU, copies add about {copies} to a step, which the verdict leaves out."
         )
 
-    def _under_horovod(self) -> str:
-        """What to give to a script that ``run`` does not start."""
-        script = self.situation.for_script
-        if not (self.command and script.pays):
+    def _for_a_script(self) -> str:
+        """What to give to a script that ``run`` does not start, and what ``"auto"`` does there."""
+        script, advice = self.situation.for_script, self.situation.advice
+        if not self.command:
+            return advice.about_auto
+        if not script.pays:
             return ""
         return (
-            f"A Horovod script keeps each machine's batch. Give it {script.row.text}, for a "
-            f"speedup of {figure(script.speedup, 2)}."
+            f"A Horovod script keeps each machine's batch. Give it {advice.to_type}, for a "
+            f"speedup of {figure(script.speedup, 2)}. {advice.about_auto}"
         )
 
     def _after_a_loss(self) -> str:

@@ -20,6 +20,7 @@ DEPRECATED = {
 
 REPORT = "chart curves drawing measures page pairs report run spending times trace"
 MPI = "implementations paths pump tuning"
+AUTOTUNE = "dry_run processor round_timer"
 
 JOINED = {
     "adapter.elastic": "joining_state",
@@ -103,6 +104,14 @@ MOVED = {
     "engine.seat": "engine.rank_context",
     "analysis.costs.pace": "engine.pace",
     "costs.pace": "engine.pace",
+    "engine.pace": "tuning.pace",
+    "engine.choice": "tuning.step_time",
+    "engine.tuner": "engine.autotune.link_tuner",
+    "engine.gains": "tuning.advice",
+    "engine.lateness": "tuning.stragglers",
+    "engine.lateness_vote": "engine.autotune.votes",
+    "methods.choices": "tuning.choices",
+    **{f"engine.{name}": f"engine.autotune.{name}" for name in AUTOTUNE.split()},
     "costs.units": "units",
     "draws": "seeded_random",
     "floors": "minimum_versions",

@@ -24,28 +24,25 @@ from functools import partial
 from gossip_hvd.buffer.device import Device
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
+from gossip_hvd.engine.autotune.tuner import Tuner
 from gossip_hvd.engine.backward import Source
-from gossip_hvd.engine.choice import Choice
 from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.engine.edits import Edits
-from gossip_hvd.engine.gains import gain_against_lateness, gain_of_auto
-from gossip_hvd.engine.lateness import RankSamples, Timeline
 from gossip_hvd.engine.lead import Lead
 from gossip_hvd.engine.membership import FixedNodes
 from gossip_hvd.engine.merge import Merge
 from gossip_hvd.engine.notices import Notices, Warn
 from gossip_hvd.engine.progress import Progress, Steps
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.round_timer import RoundTimer, RoundTimes
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.scheduler import ROUNDS, Action, Scheduler
-from gossip_hvd.engine.tuner import AutoTuner
 from gossip_hvd.engine.weight_changes import WeightChanges
 from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import BLOCKING, GRADIENTS, WEIGHTS, Round
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.recorder import Recorder
+from gossip_hvd.tuning.config import ExchangeConfig
 
 
 class Engine:
@@ -61,7 +58,7 @@ class Engine:
         staleness: how many steps a delayed exchange may be late before a step waits for it. If the
             method is ``linear``, the next round is sent meanwhile; otherwise it stays pending.
         progress: polls exchanges while the program computes; by default the caller does.
-        tuner: chooses timing and wire by the link; None if they are given.
+        tuner: times the rounds, and may change their options; by default it only times them.
         membership: says which nodes take part; by default they never change.
         warn: reports what ``Notices`` finds; by default it is logged.
 
@@ -80,20 +77,19 @@ class Engine:
         timing: str = BLOCKING,
         staleness: int = 0,
         progress: Progress | None = None,
-        tuner: AutoTuner | None = None,
+        tuner: Tuner | None = None,
         membership: FixedNodes | None = None,
         warn: Warn | None = None,
     ) -> None:
-        self.staleness, self.tuner, self.membership = staleness, tuner, membership or FixedNodes()
+        self.staleness, self.membership = staleness, membership or FixedNodes()
         self.rounds = RoundRunner(ctx, method, seed, timing, staleness, progress, self.membership)
         self.loss: float | None = None
         self.samples_of: Callable[[int], float] | None = None
-        self._timer = tuner.timer if tuner else RoundTimer()
+        self.tuner = tuner or Tuner()
         self._notices = Notices(self.rounds, warn)
-        self._changes = WeightChanges(self.rounds, self._notices, tuned=tuner is not None)
+        self._changes = WeightChanges(self.rounds, self._notices, tuned=self.tuner.changes_options)
         self._backward_blocks = False
-        if tuner:
-            tuner.use(self.rounds, None)
+        self.tuner.restart(self.rounds)
         self.method.require_timing(self.timing)
         control = EngineControl(self.rounds, self._apply_action, self._on_new_context)
         self.membership.attach(self, control)
@@ -106,19 +102,24 @@ class Engine:
 
     def ready(self, fields: Iterable[int], source: Source) -> None:
         """Send the chunks of these fields if the timing allows; their gradients are final."""
-        if not (self.rounds.early or self._backward_blocks):
-            self._timer.backward_begins()
-            idle = not (self.pending or self.defers or self.alone) and self.scheduler.synchronized
-            if self.backward and idle and self.membership.may_start(self.number):
-                self.rounds.start_early(self._method_context(), source)
-            self._backward_blocks = not self.rounds.early
-        if not self.pending:
-            self.rounds.admit_ready(fields)
+        with self.tuner.timer.working():
+            if not (self.rounds.early or self._backward_blocks):
+                self._begin_backward(source)
+            if not self.pending:
+                self.rounds.admit_ready(fields)
+
+    def _begin_backward(self, source: Source) -> None:
+        self.tuner.timer.backward_begins()
+        idle = not (self.pending or self.defers or self.alone) and self.scheduler.synchronized
+        if self.backward and idle and self.membership.may_start(self.number):
+            self.rounds.start_early(self._method_context(), source)
+        self._backward_blocks = not self.rounds.early
 
     def end_of_backward(self) -> None:
         """Read the last gradients that are ready; call it when backward has ended."""
         self._backward_blocks = False
-        self.rounds.end_of_backward()
+        with self.tuner.timer.working():
+            self.rounds.end_of_backward()
 
     def reduced(self) -> Steps | None:
         """Count one more pending round; call it when the node has averaged its gradients.
@@ -210,14 +211,7 @@ class Engine:
                 yield from self.membership.resynchronize()
             self._apply_action(action)
             return
-        if self.tuner:
-            yield from self.tuner.timed(self.rounds, self.number, run())
-            return
-        number = self.number
-        self._timer.round_begins(self.rounds.early)
-        yield from run()
-        self._timer.round_ends()
-        self._timer.keep_sample(number)
+        yield from self.tuner.run_round(run())
 
     def _restartable(self, operation: Callable[[], Steps]) -> Steps:
         """Run an operation that asks the scheduler what is due; again, if the nodes change."""
@@ -241,7 +235,7 @@ class Engine:
         if self.samples_of is not None:
             samples = (self.ctx.sharded or self.ctx.cluster).node_samples(self.samples_of)
             context = context.with_samples(samples, self.ctx.node)
-        if self.rounds.slowed:
+        if self.tuner.slowed:
             context = replace(context, slowed=True)
         return replace(context, origin=self.rounds.origin) if self.rounds.origin else context
 
@@ -368,8 +362,7 @@ class Engine:
             self._changes.reset()
         self._changes.forget_history()
         self._backward_blocks = False
-        if self.tuner:  # Other nodes may have other links.
-            self.tuner.use(self.rounds, None)
+        self.tuner.restart(self.rounds)  # Other nodes may have other links.
 
     def continue_at(self, number: int, *, pending: int = 0, begun: bool = False) -> None:
         """Set the number of the next round; nothing may be in flight."""
@@ -383,17 +376,15 @@ class Engine:
         """
         self.continue_at(before.number)
         self.loss, self.rounds.sequence = before.loss, before.rounds.sequence
-        if self.tuner:
-            self.tuner.use(self.rounds, before.tuner.chosen if before.tuner else None)
+        self.tuner.restart(self.rounds, before.tuner.chosen)
         if before.state.segments == self.state.segments:
             self.state = before.state
 
-    def with_choice(self, chosen: Choice | None) -> Engine:
+    def with_choice(self, chosen: ExchangeConfig | None) -> Engine:
         """Return a copy whose tuner has made this choice; it is for inspection, not for rounds."""
         other = copy(self)
         other.rounds, other.tuner = copy(self.rounds), copy(self.tuner)
-        if other.tuner:
-            other.tuner.use(other.rounds, chosen)
+        other.tuner.restart(other.rounds, chosen)
         other._changes = WeightChanges(other.rounds, self._notices)
         return other
 
@@ -443,30 +434,6 @@ class Engine:
     def plan(self, number: int) -> Round:
         """Return what this node would send and receive in a round, given the present state."""
         return self.rounds.plan(number)
-
-    @property
-    def least_wait(self) -> RoundTimes | None:
-        """The recent rounds' times without late peers; None if a tuner times the rounds."""
-        return None if self.tuner else self._timer.least_wait()
-
-    @property
-    def awaits_tuning(self) -> bool:
-        """Whether ``"auto"`` has yet to complete its first choice."""
-        return self.tuner is not None and self.tuner.awaits_review
-
-    def gain_of_auto(self, times: RoundTimes) -> str:
-        """Say what ``recipe="auto"`` would gain if the link causes this wait; empty if nothing."""
-        return gain_of_auto(self.rounds, times)
-
-    @property
-    def step_samples(self) -> RankSamples:
-        """The times of this rank's last steps, for a ``Timeline`` of all nodes."""
-        return RankSamples(self._timer.processor, tuple(self._timer.samples))
-
-    def gain_against_lateness(self, timeline: Timeline) -> str:
-        """Say which options would pay against late peers; empty if none, or if a tuner acts."""
-        acts = self.tuner is not None and self.tuner.times_peers
-        return "" if acts else gain_against_lateness(self.rounds, timeline)
 
     @property
     def method(self) -> Method:

@@ -52,9 +52,11 @@ from gossip_hvd.methods.plan import (
     exact_mean,
     halved,
     of_method,
+    plain_name,
     weighted,
     with_one_peer,
 )
+from gossip_hvd.tuning.config import ExchangeConfig
 
 
 class RoundRunner:
@@ -69,9 +71,9 @@ class RoundRunner:
         early: the flight that has started during backward, until it is due; else None.
         vectors: what the method averages in place of the gradients; None if it has no ``Reducer``.
         unpruned: whether this step has yet to clear the method's arrays where weights are zero.
-        one_peer: whether all segments have the peers of the first one; a tuner sets it.
+        one_peer: whether all segments have the peers of the first one; see ``reconfigure``.
         last_plan: of the round that was sent last; None before the first.
-        origin, slowed: see ``Context``.
+        origin: see ``Context``.
         origin_in_flight: the origin that the last round has sent, until its notes have arrived.
     """
 
@@ -92,6 +94,7 @@ class RoundRunner:
         self.early: Flight | None = None
         self.ctx = ctx
         self.one_peer = False
+        self._given_method, self._given_timing, self._bucket = method, timing, 0
         self.set_context(ctx)
 
     def set_context(self, ctx: RankContext) -> None:
@@ -111,7 +114,6 @@ class RoundRunner:
         ]
         self.ctx, self.flying, self.early, self.sequence, self.unpruned = ctx, [], None, 0, False
         self.origin = self.origin_in_flight = 0.0
-        self.slowed = False
         self.last_plan: Round | None = None
         self._unreported: set[int] = set()  # the flights whose notes the method has yet to get
         self.state = method.start(len(ctx.cluster.nodes), len(ctx.layout.segments), self._seed)
@@ -126,14 +128,20 @@ class RoundRunner:
         if interleaved != before.interleaved:
             self.vectors = Vectors.of(self.ctx, self.method, self.timing, self.staleness)
 
+    def reconfigure(self, config: ExchangeConfig) -> None:
+        """Go on as a job with these options would; all ranks must call, with nothing in flight."""
+        delays = config.is_delayed and plain_name(self._given_timing) != DELAYED
+        method = self._given_method.delayed() if delays else self._given_method
+        self.retime(method, config.timing, config.wire_dtype)
+        self.one_peer = config.has_one_peer
+        self._bucket = self.ctx.bucket or self._bucket  # Delayed rounds have no buckets.
+        self.ctx = self.ctx.recut(bucket=0 if delays else self._bucket)
+
     def retime(self, method: Method, timing: str, wire_dtype: str | None) -> None:
         """Change the timing and the codec; all ranks must call, with nothing in flight."""
         reduced_late = self.method.reduces_late(self.timing)
-        self.method, self._timing, self.scheduler = (
-            method,
-            timing,
-            self.scheduler.with_timing(timing),
-        )
+        self.method, self._timing = method, timing
+        self.scheduler = self.scheduler.with_timing(timing)
         self.ctx = self.ctx.recut(wire_dtype=wire_dtype)
         if method.reduces_late(self.timing) != reduced_late:
             self.vectors = Vectors.of(self.ctx, method, self.timing, self.staleness)

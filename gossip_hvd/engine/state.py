@@ -31,7 +31,6 @@ from gossip_hvd.engine.checking import (
     require_same,
     take,
 )
-from gossip_hvd.engine.choice import AUTO, Choice
 from gossip_hvd.engine.chunks import SentSnapshot, narrow_slots
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
@@ -40,7 +39,9 @@ from gossip_hvd.engine.state_v1 import completed, is_first, snapshot_of
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods.contract import Context, State, restored
 from gossip_hvd.methods.plan import Round
+from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.methods.sparse import Sparse
+from gossip_hvd.tuning.config import ExchangeConfig
 
 VERSION = 2
 
@@ -88,7 +89,7 @@ class Saved:
     distances: Bytes
     snapshot: SentSnapshot | None
     deferred: dict[str, tuple[Bytes, Bytes]]
-    chosen: Choice | None
+    chosen: ExchangeConfig | None
     chunk: int | None
     interleaved: bool
     split: dict[str, Bytes]
@@ -115,7 +116,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         **({"cell": ctx.saved_chunk} if ctx.saved_chunk else {}),
         **({"interleaved": True} if ctx.interleaved else {}),
         **({"stripes": len(ctx.shard)} if len(ctx.shard) > 1 else {}),
-        **({"chosen": chosen.plain()} if (chosen := _choice(engine)) else {}),
+        **({"chosen": chosen.stored()} if (chosen := engine.tuner.chosen) else {}),
         **({"split": engine.rounds.vectors.saved()} if engine.rounds.vectors else {}),
         **({"edits": engine.edits.saved()} if engine.edits else {}),
         "state": asdict(engine.state),
@@ -147,8 +148,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
 
 def set_state(engine: Engine, saved: Saved) -> None:
     """Continue a drained engine from a saved state; all ranks must call."""
-    if engine.tuner:
-        engine.tuner.use(engine.rounds, saved.chosen)
+    engine.tuner.restart(engine.rounds, saved.chosen)
     engine.rounds.recut(saved.chunk, interleaved=saved.interleaved)
     values = engine.ctx.values
     engine.continue_at(saved.round, begun=saved.begun)
@@ -199,10 +199,6 @@ def fingerprint(layout: Layout) -> str:
     )
 
 
-def _choice(engine: Engine) -> Choice | None:
-    return engine.tuner.chosen if engine.tuner else None
-
-
 def _wire(engine: Engine) -> dict[str, Any]:
     """What the bytes of an exchange in flight depend on."""
     ctx = engine.ctx
@@ -233,7 +229,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
         raise CheckpointError(
             f"a saved state of version {version}; this gossip_hvd reads versions 1 to {VERSION}."
         )
-    if engine.tuner:  # Check it against a copy of the engine that has the saved choice.
+    if engine.tuner.changes_options:  # Check it against a copy that has the saved choice.
         engine = engine.with_choice(engine.tuner.saved_in(plain))
     ctx, method = engine.ctx, engine.method
     plain = _with_sparse_defaults(_with_sparse_version(plain, engine), engine)
@@ -268,7 +264,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
         _distances(plain if own else {}),
         snapshot,
         _deferred(plain, engine),
-        _choice(engine),
+        engine.tuner.chosen,
         _chunk(plain) or (snapshot.limit if snapshot else None),
         _interleaved(plain, engine),
         _split(plain, engine, own=own),

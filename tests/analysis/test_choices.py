@@ -16,10 +16,10 @@ from gossip_hvd.adapter import options
 from gossip_hvd.adapter.effects import of_rounds
 from gossip_hvd.analysis.costs.advice import among
 from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD, STEPS_ALONE
+from gossip_hvd.analysis.costs.speeds import NARROWING
 from gossip_hvd.cli import main
 from gossip_hvd.costs import Job, Speeds, Study, in_sites, predict, recommend
 from gossip_hvd.engine.applying import NAN_POLICIES
-from gossip_hvd.engine.choice import GOSSIP, Times, after_first_gradient, choose
 from gossip_hvd.engine.chunks import NARROW
 from gossip_hvd.engine.state import checked, plain_state
 from gossip_hvd.errors import ConfigError
@@ -32,23 +32,27 @@ from gossip_hvd.methods import (
     Sparse,
     method_of,
 )
-from gossip_hvd.methods.choices import (
-    CHOICES,
-    DELAYED_STEPS,
-    NODE_LOSS,
-    ONE_PEER_DELAYED_STEPS,
-    ONE_PEER_STEPS,
-    SPARSE_STEPS,
-    Choice,
-    multiple_on,
-    suitable,
-)
 from gossip_hvd.methods.plan import TIMINGS, of_method
 from gossip_hvd.methods.recipes import RECIPE_NAMES
 from gossip_hvd.settings import setting
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.tuning.choices import CHOICES, NODE_LOSS, Choice, suitable
+from gossip_hvd.tuning.config import ExchangeConfig, candidates
+from gossip_hvd.tuning.measurements import CodecTimes
+from gossip_hvd.tuning.rule import select
+from gossip_hvd.tuning.step_time import StepModel, after_first_gradient
+from gossip_hvd.tuning.steps_needed import (
+    GOSSIP_STEPS,
+    ONE_PEER_STEPS,
+    SPARSE_STEPS,
+    GossipSteps,
+    OptimizerKind,
+    gossip_steps,
+    multiple_on,
+)
 
+DELAYED_STEPS = GOSSIP_STEPS[OptimizerKind.SGD].delayed
 LAYOUT = Job.of(2, 1, 1 << 12, 0.1, segments=2).layout
 
 
@@ -92,8 +96,29 @@ def test_auto_and_plan_choose_the_same_row_of_gossip(transfer: float, backward: 
     rows = recommend(job, speeds, backward=backward).rows
     planned = among([one for one in rows if one[0].method.name == "crossover"], 2).choice
     hidden = after_first_gradient(1.0) * backward
-    measured = Times(1.0, transfer, 1.0, 25e6 / 4, 32, hidden=hidden)
-    assert choose(GOSSIP, measured) == (of_method(planned.timing), planned.wire_dtype, None)
+    model = StepModel(1.0, transfer, hidden=hidden, codec=CodecTimes(0.0, 25e6 / 4 / NARROWING))
+    configs = candidates(ExchangeConfig("auto", "auto"), Crossover(), 2)
+    chosen = select({one: model.steps_needed(one) * model.step(one) for one in configs})
+    assert [*chosen.stored().values()] == [of_method(planned.timing), planned.wire_dtype]
+
+
+@pytest.mark.parametrize("more", ["", "--framework keras"])
+def test_plan_tells_a_script_on_a_fast_link_of_auto_and_not_of_the_sparse_recipe(more, capsys):
+    asked = f"plan --model-mb 100 --compute-ms 160 --bandwidth 10gbit {more}"
+    assert main(asked.split()) == 0
+    text = " ".join(capsys.readouterr().out.split())
+    assert "recipe='auto' should choose the default options." in text
+    assert "recipe='sparse'" not in text
+
+
+def test_plan_counts_the_steps_of_the_optimizer_that_it_is_given(capsys, monkeypatch):
+    monkeypatch.setitem(GOSSIP_STEPS, OptimizerKind.ADAPTIVE, GossipSteps({2: 3.0}, {2: 3.0}))
+    asked = "plan --model-mb 500 --compute-ms 300 --segments 1 --method none --json --optimizer"
+    found = []
+    for kind in ("sgd", "adaptive"):
+        assert main([*asked.split(), kind]) == 0
+        found.append(json.loads(capsys.readouterr().out)["advice"]["arguments"])
+    assert found == ["timing='delayed'", "method='allreduce'"]
 
 
 @pytest.mark.release
@@ -108,7 +133,7 @@ def test_auto_and_plan_choose_the_same_row_of_gossip(transfer: float, backward: 
         (5.0, "", "int4"),
         (8.0, "", "sparse"),
         (1.4, "--local 1 --compute-ms 250", "delayed-int4"),
-        (0.6, "--round-trip 200ms", "delayed"),
+        (0.6, "--round-trip 400ms", "delayed"),
         (0.6, "--framework keras", "default"),
         (0.6, "--equal-gradients", "accurate"),
         (4.0, "--nodes 64", "accurate-4"),
@@ -218,10 +243,7 @@ def test_the_steps_of_one_peer_are_the_measured_ones() -> None:
     )
     assert ONE_PEER_STEPS[16] == round(one, 2)
     assert delayed <= multiple_on(DELAYED_STEPS, 16) + 0.005
-    assert both <= ONE_PEER_DELAYED_STEPS[16]
-    for nodes, steps in ONE_PEER_DELAYED_STEPS.items():
-        product = multiple_on(ONE_PEER_STEPS, nodes) * multiple_on(DELAYED_STEPS, nodes)
-        assert steps == round(product, 2)
+    assert both <= gossip_steps(16, OptimizerKind.SGD, delayed=True, one_peer=True)
 
 
 @pytest.mark.parametrize(

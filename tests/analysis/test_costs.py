@@ -27,7 +27,6 @@ from gossip_hvd.costs import (
     advise,
     predict,
 )
-from gossip_hvd.engine.pace import Beat, pace
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Crossover, DecentLaM, Gossip, GossipPGA, method_of
 from gossip_hvd.methods.plan import TIMINGS
@@ -35,6 +34,7 @@ from gossip_hvd.quantities import bits_per_second, in_words, seconds
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology import Custom
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.tuning.pace import Beat, pace
 
 NODES, RANKS = 4, 2
 LINK = Speeds.of_link(1e9)

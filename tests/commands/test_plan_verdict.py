@@ -15,7 +15,7 @@ from gossip_hvd.cli import main
 from gossip_hvd.commands import run
 from gossip_hvd.commands.plan_verdict import flags_of
 from gossip_hvd.methods import Sparse, method_of
-from gossip_hvd.methods.choices import CHOICES
+from gossip_hvd.tuning.choices import CHOICES
 
 ROOT = Path(__file__).parents[2]
 HOME = "--machines 2 --model-mb 500 --compute-ms 2000 --bandwidth 100mbit --round-trip 40ms"

@@ -8,12 +8,13 @@ import numpy as np
 import pytest
 from tuned_job import BOTH, RECIPE, TunedJob
 
-from gossip_hvd.engine import dry_run
-from gossip_hvd.engine.choice import Choice
+from gossip_hvd.engine.autotune import dry_run
 from gossip_hvd.engine.state import checked, plain_state, set_state
-from gossip_hvd.engine.tuner import ONLY_SPARSE, TRIAL
 from gossip_hvd.methods import LocalSGD, Schedule, method_of
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.tuning.config import ExchangeConfig
+from gossip_hvd.tuning.link_policy import TRIAL
+from gossip_hvd.tuning.messages import ONLY_SPARSE
 
 DEFAULT = "backward", None
 UNEVEN = Cluster(((0, 1), (2,), (3, 4, 5)))
@@ -22,7 +23,8 @@ UNEVEN = Cluster(((0, 1), (2,), (3, 4, 5)))
 def test_on_a_fast_link_it_has_the_values_of_the_default_and_makes_no_dry_run(monkeypatch):
     monkeypatch.setattr(dry_run.DryRun, "seconds", None)
     auto, plain = (
-        TunedJob(0.001, compute=1.0, cluster=2, asked=one) for one in (BOTH, Choice(*DEFAULT))
+        TunedJob(0.001, compute=1.0, cluster=2, asked=one)
+        for one in (BOTH, ExchangeConfig(*DEFAULT))
     )
     assert np.array_equal(*(job.train(2 * TRIAL).simulation.nodes() for job in (auto, plain)))
     assert auto.engines[0].record.bytes_sent == plain.engines[0].record.bytes_sent
@@ -34,7 +36,11 @@ def test_on_a_fast_link_it_has_the_values_of_the_default_and_makes_no_dry_run(mo
     [
         (0.3, {}, "timing='backward', wire_dtype='int8'"),
         (0.7, {}, "timing='backward', wire_dtype='int4'"),  # A delay would be as fast.
-        (0.9, {"overlaps": False, "asked": Choice("atc", "auto")}, "'blocking', wire_dtype='int4"),
+        (
+            0.9,
+            {"overlaps": False, "asked": ExchangeConfig("blocking", "auto")},
+            "'blocking', wire_dtype='int4",
+        ),
         (1.6, {"overlaps": False}, "timing='delayed', wire_dtype='int4'"),
         (0.01, {"round_trip": 0.24}, "timing='delayed' from"),
     ],
@@ -105,23 +111,47 @@ def test_it_follows_a_link_that_becomes_slow_and_fast_again():
     assert len(job.changes) == 2
 
 
-def test_a_link_that_wavers_around_a_threshold_changes_the_choice_once():
-    job = TunedJob(0.6, cluster=2, compute=0.2).train(TRIAL)
+def test_a_link_that_wavers_around_a_threshold_leaves_a_settled_choice_alone():
+    job = TunedJob(0.6, cluster=2, compute=0.2).train(2 * TRIAL)
+    settled = job.changes
     for transfer in (0.5, 0.65) * 4:
         job.set_transfer(transfer)
         job.train(TRIAL)
-    assert len(job.changes) == 1
+    assert job.changes == settled
 
 
-def test_every_return_that_was_undone_doubles_the_reviews_before_the_next():
-    tuner = TunedJob(1.0).engines[0].tuner
-    slow, fast, reviews = Choice("atc", "int4"), Choice("atc", None), []
-    for _ in range(6):
-        assert tuner._is_time_for(slow)
-        tuner.chosen = slow
-        reviews.append(next(n for n in range(1, 99) if tuner._is_time_for(fast)))
-        tuner.chosen = fast
-    assert reviews == [2, 4, 8, 16, 32, 32]
+def test_it_leaves_a_choice_that_is_slower_than_predicted_and_does_not_try_it_again():
+    job = TunedJob(0.4, cluster=2, poll_interval=0.004)
+    job.work = lambda engine: 0.2 * bool(engine.backward and engine.wire_dtype)
+    assert job.train(TRIAL + 1).choice == ("backward", "int8")
+    assert job.train(4 * TRIAL + 4).choice == ("delayed", "int8")
+    assert job.step_seconds() < 1.1 * job.compute
+    assert len(job.changes) == 2
+
+
+@pytest.mark.parametrize("asked", [BOTH, RECIPE])
+def test_two_optimizers_make_one_decision_and_step_as_fast_as_one(asked):
+    first = TunedJob(0.8, asked=asked, overlaps=False)
+    second = TunedJob(0.8, asked=asked, beside=first)
+    first.train(3 * TRIAL)
+    one = TunedJob(1.6, asked=asked, overlaps=False).train(3 * TRIAL)
+    assert first.choice == second.choice == one.choice == ("delayed", "int4")
+    assert (len(first.said), second.said) == (len(one.said), [])
+    assert first.step_seconds() < 1.1 * one.step_seconds()
+
+
+def test_an_optimizer_that_no_longer_steps_leaves_the_decision_to_the_next():
+    first = TunedJob(0.001, cluster=2)
+    second = TunedJob(0.001, cluster=2, beside=first)
+    first.train(TRIAL).drain()
+    second.set_transfer(0.9)
+    assert second.train(3 * TRIAL).choice[1] == "int4"
+
+
+def test_the_steps_of_a_delayed_all_reduce_are_still_timed():
+    job = TunedJob(1.5, method="split_allreduce", overlaps=False, cluster=2).train(TRIAL + 4)
+    assert job.choice[0] == "delayed"
+    assert job.engines[0].tuner.timer.samples[-1].number == TRIAL + 3
 
 
 def test_it_says_once_where_only_the_sparse_recipe_would_do():
@@ -144,7 +174,7 @@ def test_a_checkpoint_keeps_the_choice_and_the_values():
 
 
 def test_with_staleness_it_chooses_the_bits():
-    job = TunedJob(0.7, asked=Choice("awc", "auto"), staleness=1, overlaps=False)
+    job = TunedJob(0.7, asked=ExchangeConfig("delayed", "auto"), staleness=1, overlaps=False)
     assert job.train(2 * TRIAL + 2).choice == ("delayed", "int8")
 
 

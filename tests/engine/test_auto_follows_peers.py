@@ -8,13 +8,13 @@ from tuned_job import BOTH, LAYOUT, RECIPE, TunedJob
 
 from benchmarks.delays import delays
 from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.engine.choice import Choice, can_share_peers
-from gossip_hvd.engine.lateness import Timeline
 from gossip_hvd.engine.state import checked, plain_state, set_state
-from gossip_hvd.engine.tuner import TRIAL
 from gossip_hvd.methods import METHODS, method_of
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.tuning.config import ExchangeConfig, can_share_peers
+from gossip_hvd.tuning.link_policy import TRIAL
+from gossip_hvd.tuning.stragglers import Timeline
 
 FAST, DEFAULT = 1e-4, ("backward", None)
 NODES = 6
@@ -54,7 +54,7 @@ def test_it_takes_one_delayed_peer_keeps_the_mean_and_a_checkpoint_keeps_the_cho
     mean = first.simulation.nodes().mean(axis=0)
     (line,) = first.train(TRIAL + 2).said
     assert line.startswith("auto has chosen segments='one', timing='delayed' from round 8 on")
-    assert "late machines add" in line
+    assert "machines are now and then late" in line
     second.simulation.fill(first.simulation.nodes())
     for old, new in zip(first.engines, second.engines, strict=True):
         set_state(new, checked(plain_state(old), new))
@@ -68,8 +68,32 @@ def test_it_takes_one_delayed_peer_keeps_the_mean_and_a_checkpoint_keeps_the_cho
 def test_a_saved_choice_keeps_to_the_options_that_are_open():
     recipe, older = (TunedJob(FAST, asked=one).engines[0].tuner for one in (RECIPE, BOTH))
     saved = {"timing": "awc", "wire_dtype": "int4"}
-    assert recipe.saved_in({"chosen": saved}) == Choice("awc", "int4")
-    assert older.saved_in({"chosen": saved | {"segments": "one"}}) == Choice("awc", "int4")
+    assert recipe.saved_in({"chosen": saved}) == ExchangeConfig("delayed", "int4")
+    assert older.saved_in({"chosen": saved | {"segments": "one"}}) == ExchangeConfig(
+        "delayed", "int4"
+    )
+
+
+def test_a_saved_choice_of_one_peer_opens_on_two_nodes_where_it_is_no_candidate():
+    saved = {"chosen": {"timing": "awc", "wire_dtype": None, "segments": "one"}}
+    tuner = TunedJob(FAST, asked=RECIPE, cluster=2).engines[0].tuner
+    assert tuner.saved_in(saved) == ("delayed", None, "one")
+
+
+def test_a_job_that_once_chose_six_bits_keeps_them():
+    tuner, fixed = (
+        TunedJob(FAST, asked=one).engines[0].tuner for one in (BOTH, BOTH._replace(wire_dtype=None))
+    )
+    for timing in ("atc", "backward"):
+        saved = {"chosen": {"timing": timing, "wire_dtype": "int6"}}
+        assert (tuner.saved_in(saved), fixed.saved_in(saved)) == (("backward", "int6", None), None)
+
+
+def test_two_optimizers_take_one_delayed_peer_together():
+    first = late_job()
+    second = late_job(beside=first)
+    first.train(TRIAL + 1)
+    assert [(job.choice[0], job.has_one_peer) for job in (first, second)] == [("delayed", True)] * 2
 
 
 def test_on_a_slow_link_it_also_takes_fewer_bits():
@@ -111,11 +135,10 @@ def test_it_pays_no_accuracy_for_long_if_the_program_has_a_barrier_in_every_step
 
 
 def test_a_job_without_auto_is_told_the_gain_that_auto_has():
-    job = late_job(asked=Choice(*DEFAULT)).train(2 * TRIAL)
-    timeline = Timeline.of([[engine.step_samples] for engine in job.engines])
-    line = job.engines[0].gain_against_lateness(timeline)
-    assert line.startswith("With segments='one', timing='delayed' a step should take")
-    assert not late_job().engines[0].gain_against_lateness(timeline)
+    job = late_job(asked=ExchangeConfig(*DEFAULT)).train(2 * TRIAL)
+    timeline = Timeline.of([[engine.tuner.timer.rank_samples()] for engine in job.engines])
+    assert job.engines[0].tuner.gain_against_lateness(timeline).config == ("delayed", None, "one")
+    assert not late_job().engines[0].tuner.gain_against_lateness(timeline)
 
 
 @pytest.mark.release

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 from virtual_steps import TimedJob
 
-from gossip_hvd.engine import choice
 from gossip_hvd.methods import Sparse
 from gossip_hvd.transport import virtual_network
+from gossip_hvd.tuning import probing
 
 pytestmark = pytest.mark.slow
 
@@ -43,8 +43,8 @@ def small_packets(monkeypatch):
 @pytest.fixture
 def frequent_probes(monkeypatch):
     """Every tenth round is a probe, so that few steps need to be simulated."""
-    monkeypatch.setattr(choice, "PROBE_SECONDS", 0)
-    monkeypatch.setattr(choice, "PROBING", 1e9)
+    monkeypatch.setattr(probing, "PROBE_SECONDS", 0)
+    monkeypatch.setattr(probing, "PROBING", 1e9)
 
 
 def follow(job, watch=lambda board: None):

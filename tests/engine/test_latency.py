@@ -9,7 +9,6 @@ from virtual_steps import POLL_INTERVAL, TimedJob
 
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.costs import Job, Speeds, predict
-from gossip_hvd.engine.choice import GOSSIP, Choice, Times, choose, possible
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.simulate import Simulation
@@ -66,15 +65,6 @@ def test_a_late_receiver_stores_no_more_than_the_credit():
 
     blocking(0.01, 8_000_000, compute=0.01, straggler=0.1).step_seconds(watch=watch)
     assert ASSUMED_RATE * 0.01 <= max(stored) <= 1.5 * ASSUMED_RATE * 0.01
-
-
-def test_auto_does_not_quantize_against_latency():
-    short = Times(compute=0.1, transfer=0.09, part=1.0, values=1e5, bits=32)
-    far = short._replace(transfer=0.01, latency=0.08)
-    assert choose(GOSSIP, far) == Choice("awc", None)
-    blocking = possible(Choice("atc", "auto"), ("atc",))
-    assert choose(blocking, short) == Choice("atc", "int8")
-    assert choose(blocking, far) == Choice("atc", None)
 
 
 ONE_OF_EACH = {(type(ROWS[name].method), timing): (name, timing) for name, timing in CASES}

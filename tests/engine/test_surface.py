@@ -36,7 +36,7 @@ SURFACE = {
     # How far it is.
     *("state", "plan", "number", "pending", "reductions", "overdue", "in_step", "in_flight"),
     *("alone", "defers", "weights_pending", "warming_up", "edits", "edited", "unsent_bytes"),
-    *("least_wait", "gain_of_auto", "step_samples", "gain_against_lateness", "awaits_tuning"),
+    "tuner",
 }
 
 EXCEPTIONS = {"observe/": {"ctx", "scheduler"}}
@@ -102,4 +102,5 @@ def test_the_surface_exists():
         "samples_of",
         "staleness",
         "membership",
+        "tuner",
     }  # of the instance

@@ -27,13 +27,14 @@ from gossip_hvd.buffer.memory import Memory, PlainMemory
 from gossip_hvd.elastic.engine import ElasticNodes
 from gossip_hvd.elastic.kept_state import KeepingNodes
 from gossip_hvd.elastic.view import View
-from gossip_hvd.engine.choice import AUTO, Choice
+from gossip_hvd.engine.autotune.ratio_tuner import RatioTuner
+from gossip_hvd.engine.autotune.round_timer import RoundTimer
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.tuner import MethodTuner
 from gossip_hvd.errors import NodeLostError
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.topology.nodes import Cluster
 
 STEPS = 8
@@ -125,9 +126,9 @@ class Training(Job):
         kind = KeepingNodes if self.row.method.surviving else RecordingNodes
         nodes = kind(self.members[rank], take, self.board.wire(rank, NODE_CHANNEL))
         nodes.records, method = self.records, self.row.method.fitted(self.row.optimizer)
-        asked, tuner = Choice(self.timing, None), None
+        tuner = None
         if AUTO in method.options().values() and method.needs.shared:
-            tuner = MethodTuner(method, asked, lambda text: None, lambda: float(self.now))
+            tuner = RatioTuner(lambda text: None, timer=RoundTimer(lambda: float(self.now)))
         return Engine(
             nodes.first_context(self.memories[rank]),
             method,

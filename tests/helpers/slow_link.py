@@ -6,9 +6,10 @@ from contextlib import contextmanager
 from unittest import mock
 
 from benchmarks.delays import delays
-from gossip_hvd.engine.dry_run import DryRun
-from gossip_hvd.engine.round_timer import RoundTimer, RoundTimes, StepSample
+from gossip_hvd.engine.autotune.dry_run import DryRun
+from gossip_hvd.engine.autotune.round_timer import RoundTimer
 from gossip_hvd.job import session
+from gossip_hvd.tuning.measurements import RoundTimes, StepSample
 
 
 @contextmanager

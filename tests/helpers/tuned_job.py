@@ -1,4 +1,4 @@
-"""Runs engines with an ``AutoTuner`` in virtual time, on a link that a test may change."""
+"""Runs engines with an ``LinkTuner`` in virtual time, on a link that a test may change."""
 
 from __future__ import annotations
 
@@ -9,20 +9,21 @@ from virtual_steps import FORWARD, UnchangedValues
 
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.layout import Field, Layout
-from gossip_hvd.engine.choice import Choice
+from gossip_hvd.engine.autotune.link_tuner import LinkTuner
+from gossip_hvd.engine.autotune.processor import CpuTimes
+from gossip_hvd.engine.autotune.round_timer import RoundTimer
+from gossip_hvd.engine.autotune.tuner import JobTuners, Tuner
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.processor import CpuTimes
-from gossip_hvd.engine.round_timer import RoundTimer
-from gossip_hvd.engine.tuner import AutoTuner
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.simulated import Switchboard
 from gossip_hvd.transport.virtual_network import VirtualNetwork
+from gossip_hvd.tuning.config import ExchangeConfig
 
-BOTH = Choice("auto", "auto")
-RECIPE = Choice("auto", "auto", "auto")
+BOTH = ExchangeConfig("auto", "auto")
+RECIPE = ExchangeConfig("auto", "auto", "auto")
 TENSORS, VALUES = 4, 2048
 LAYOUT = Layout.blocks([Field(f"p{i}", "float32", VALUES, 4, f"b{i}") for i in range(TENSORS)])
 POLL_INTERVAL = 0.01
@@ -33,15 +34,18 @@ class TunedJob:
 
     Args:
         transfer: seconds in which the link carries one float32 copy of the model.
-        asked: the options; without ``"auto"`` in them the engines have no tuner.
+        asked: the options; without ``"auto"`` in them they never change.
         overlaps: whether gradients are reported during backward.
         times_peers: whether late peers count, as they always do with ``RECIPE``.
         polling_thread: whether a step may leave its sends to a late receiver behind.
+        given: the names of the options that the program gives.
+        beside: a job whose program also steps this model, after its own and on the same link.
 
     Attributes:
         pause: given rank and step, returns the seconds by which that step begins late.
         multiples: of ``compute`` that each node needs in each step, shape (steps, nodes); or None.
         has_barrier: whether the program waits for all ranks after every step.
+        work: given an engine, returns the seconds by which its options slow the program's step.
         said: the lines of rank 0.
         ends: when each step of rank 0 has ended.
     """
@@ -60,6 +64,8 @@ class TunedJob:
         times_peers=False,
         poll_interval=POLL_INTERVAL,
         polling_thread=False,
+        given=(),
+        beside=None,
     ):
         if isinstance(cluster, int):
             cluster = Cluster.grouped(cluster, 1)
@@ -67,6 +73,11 @@ class TunedJob:
         self.said, self.ends, self.multiples, self.has_barrier = [], [], None, False
         self._poll_interval, self._finished = poll_interval, Counter()
         self.network = VirtualNetwork(cluster.nodes, LAYOUT.nbytes / transfer, round_trip)
+        self.jobs, self.others = [JobTuners() for _ in range(cluster.size)], []
+        self.work = lambda engine: 0.0
+        if beside:
+            self.network, self.jobs = beside.network, beside.jobs
+            beside.others.append(self)
         self.simulation = Simulation(cluster, method := method_of(method), LAYOUT)
         self.simulation.fill(np.random.default_rng(0).normal(size=self.simulation.nodes().shape))
         board, clock = (
@@ -80,15 +91,16 @@ class TunedJob:
             ctx.asking.clock = ctx.sending.clock = clock
             ctx.sending.use_estimator_of(ctx.asking)
             say = len if rank else self.said.append
-            how = {"times_peers": times_peers or asked == RECIPE, "cpu_clock": CpuTimes}
-            tuner = AutoTuner(method, asked, say, clock, **how) if "auto" in asked else None
-            ctx = ctx if tuner else ctx.recut(wire_dtype=asked.wire_dtype)
+            how = {"timer": RoundTimer(clock, CpuTimes), "job": self.jobs[rank]}
+            if "auto" in asked:
+                peers = times_peers or asked == RECIPE
+                tuner = LinkTuner(method, asked, say, times_peers=peers, **how)
+            else:
+                tuner, ctx = Tuner(given=given, **how), ctx.recut(wire_dtype=asked.wire_dtype)
             self.engines[rank] = Engine(
                 ctx, method, timing=asked.timing, staleness=staleness, tuner=tuner
             )
             self.engines[rank].rounds.progress.continuous = polling_thread
-            if not tuner:
-                self.engines[rank]._timer = RoundTimer(clock, CpuTimes)
 
     def set_transfer(self, seconds):
         self.network.bandwidth = LAYOUT.nbytes / seconds
@@ -124,16 +136,19 @@ class TunedJob:
     def _run(self, running):
         limit = self.network.now + 3000
         while running := [one for one in running if next(one, "over") != "over"]:
-            for engine in self.engines:  # as their threads would
-                engine.poll()
+            for job in (self, *self.others):
+                for engine in job.engines:  # as their threads would
+                    engine.poll()
             self.network.advance(self._poll_interval)
             assert self.network.now < limit, "it has stalled"
         return self
 
     def _steps(self, engine, steps):
-        network, source = self.network, UnchangedValues(engine)
+        network = self.network
+        models = [job.engines[engine.rank] for job in (self, *self.others)]
+        sources = [UnchangedValues(one) for one in models]
         for _ in range(steps):
-            begin = network.now + self.pause(engine.rank, engine.reductions)
+            begin = network.now + self.pause(engine.rank, engine.reductions) + self.work(engine)
             step, compute = engine.reductions, self.compute
             if self.multiples is not None:
                 compute *= self.multiples[step, engine.ctx.node]
@@ -141,12 +156,14 @@ class TunedJob:
                 until = begin + compute * (FORWARD + (1 - FORWARD) * done / TENSORS)
                 while network.now < until - 1e-9:
                     yield
-                if self.overlaps:
-                    engine.ready([TENSORS - done], source)
-            engine.end_of_backward()
-            yield from engine.reduced() or ()
-            engine.before_step()
-            yield from engine.after_step()
+                for model, source in zip(models, sources, strict=True) if self.overlaps else ():
+                    model.ready([TENSORS - done], source)
+            for model in models:
+                model.end_of_backward()
+                yield from model.reduced() or ()
+            for model in models:
+                model.before_step()
+                yield from model.after_step()
             self._finished[step] += 1
             while self.has_barrier and self._finished[step] < len(self.engines):
                 yield

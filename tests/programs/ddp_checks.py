@@ -21,11 +21,11 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd import ConfigError
-from gossip_hvd.engine.tuner import TIMED_STEPS
 from gossip_hvd.job import session
 from gossip_hvd.job.ranks import node, node_size, nodes
 from gossip_hvd.methods.registry import METHODS
 from gossip_hvd.torch import ddp
+from gossip_hvd.tuning.probing import TIMED_STEPS
 
 FOLDER = Path(sys.argv[1])
 CHECKS: dict[str, Callable[[], object]] = {}

@@ -24,11 +24,12 @@ from gossip_hvd.adapter.checks.slow_machines import SlowMachines
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.advice import either
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.lateness import Timeline
-from gossip_hvd.engine.round_timer import RoundTimes
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.context import Session
 from gossip_hvd.settings import setting
+from gossip_hvd.tuning.advice import Gain
+from gossip_hvd.tuning.measurements import RoundTimes
+from gossip_hvd.tuning.stragglers import Timeline
 
 log = logging.getLogger("gossip_hvd")
 
@@ -80,14 +81,15 @@ class Checks:
         if method.needs.exchanges and not current.stays_alone:
             warn = self._reports.warn if self._on else lambda topic, text: None
             self._speeds = SlowMachines(current, self._send_speed, warn, self._bytes_sent, method)
-        self._link_wait = LinkWait(self._gain_of_auto, current.notices.tells)
+        self._tells, self._may_advise = current.notices.tells, self._on
+        self._link_wait = LinkWait(self._gain_on_link, self._advise)
         self._recent_steps = RecentSteps(current.script_calls)
         self._script_barrier = ScriptBarrier(
             self._engine,
             lambda: current.round_trip,
             partial(self._reports.warn, "script barrier"),
         )
-        self._late_machines = LateMachines(self._gain_against_lateness, current.notices.tells)
+        self._late_machines = LateMachines(self._gain_against_lateness, self._advise)
         model.warn = self.warn
         self._reports.listen(number, self)
 
@@ -101,18 +103,23 @@ class Checks:
 
     def _send_speed(self, content: dict[str, Any]) -> None:
         model = self._model()
-        least_wait = model.engine.least_wait if model else None
+        least_wait = model.engine.tuner.timer.least_wait() if model else None
         content["script_calls"] = self._recent_steps.report()
-        content["steps"] = plain_samples(model.engine.step_samples) if model else None
+        content["steps"] = plain_samples(model.engine.tuner.timer.rank_samples()) if model else None
         self._reports.send([0], self._number, "speed", least_wait=least_wait, **content)
 
-    def _gain_of_auto(self, times: RoundTimes) -> str:
-        model = self._model()
-        return model.engine.gain_of_auto(times) if model and self._on else ""
+    def _gain_on_link(self, times: RoundTimes) -> Gain | None:
+        engine = self._engine()
+        return engine.tuner.gain_on_link(times) if engine and self._may_advise else None
 
-    def _gain_against_lateness(self, timeline: Timeline) -> str:
-        model = self._model()
-        return model.engine.gain_against_lateness(timeline) if model and self._on else ""
+    def _gain_against_lateness(self, timeline: Timeline) -> Gain | None:
+        engine = self._engine()
+        return engine.tuner.gain_against_lateness(timeline) if engine and self._may_advise else None
+
+    def _advise(self, sentence: str) -> None:
+        """Advise ``recipe="auto"`` once, whether the link or late machines call for it first."""
+        self._may_advise = False
+        self._tells(sentence)
 
     def __enter__(self) -> None:
         """Begin to read."""
@@ -195,7 +202,8 @@ class Checks:
             if self._on and self._session.script_calls.totals and (model := self._model()):
                 self._recent_steps.stepping(model.counters[0])
             engine = self._engine()
-            self._speeds.stepping(self.count, awaits_tuning=bool(engine and engine.awaits_tuning))
+            awaits_tuning = bool(engine and engine.tuner.awaits_review)
+            self._speeds.stepping(self.count, awaits_tuning=awaits_tuning)
         if reading is not None and self.count >= FIRST:
             self._hyperparameters.stepping(self.count, reading)
 

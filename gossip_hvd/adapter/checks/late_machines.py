@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from gossip_hvd.engine.lateness import RankSamples, Timeline
-from gossip_hvd.engine.processor import Processor
-from gossip_hvd.engine.round_timer import StepSample
+from gossip_hvd.tuning.advice import Gain
+from gossip_hvd.tuning.measurements import Processor, RankSamples, StepSample
+from gossip_hvd.tuning.messages import gain_of_auto
+from gossip_hvd.tuning.stragglers import Timeline
 
 
 def plain_samples(samples: RankSamples) -> list[Any]:
@@ -24,11 +25,11 @@ class LateMachines:
     """Judges the measurements of one model on rank 0.
 
     Args:
-        gain: see ``Engine.gain_against_lateness``.
+        gain: see ``Tuner.gain_against_lateness``.
         say: is told the sentence.
     """
 
-    def __init__(self, gain: Callable[[Timeline], str], say: Callable[[str], None]) -> None:
+    def __init__(self, gain: Callable[[Timeline], Gain | None], say: Callable[[str], None]) -> None:
         self._gain, self._say = gain, say
         self._heard: dict[int, RankSamples] = {}  # by data rank, since the last verdict
         self._would_gain = self._has_said = False
@@ -59,8 +60,8 @@ class LateMachines:
 
     def _advise(self, timeline: Timeline) -> None:
         """Speak if other options would have paid in two windows in a row."""
-        gain = "" if self._has_said else self._gain(timeline)
+        gain = None if self._has_said else self._gain(timeline)
         before, self._would_gain = self._would_gain, bool(gain)
         if gain and before:
             self._has_said = True
-            self._say(f"this job waits for machines that are now and then late. {gain}")
+            self._say(f"this job's machines are now and then late. {gain_of_auto(gain)}")

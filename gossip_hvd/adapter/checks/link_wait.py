@@ -10,8 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from gossip_hvd.engine.choice import BRIEF
-from gossip_hvd.engine.round_timer import RoundTimes
+from gossip_hvd.tuning.advice import Gain
+from gossip_hvd.tuning.measurements import RoundTimes
+from gossip_hvd.tuning.messages import gain_of_auto
+from gossip_hvd.tuning.rule import BRIEF
 
 LONG = 1 / 5
 """The part of its time that a job must wait for the link."""
@@ -24,14 +26,14 @@ class LinkWait:
     """Judges the measurements of one model on rank 0.
 
     Args:
-        gain_of_auto: see ``Engine.gain_of_auto``.
+        gain: see ``Tuner.gain_on_link``.
         say: is told the sentence.
     """
 
     def __init__(
-        self, gain_of_auto: Callable[[RoundTimes], str], say: Callable[[str], None]
+        self, gain: Callable[[RoundTimes], Gain | None], say: Callable[[str], None]
     ) -> None:
-        self._gain_of_auto, self._say = gain_of_auto, say
+        self._gain, self._say = gain, say
         self._heard: dict[int, Mapping[str, Any]] = {}  # by data rank, since the last verdict
         self._was_long = self._has_said = False
 
@@ -54,7 +56,8 @@ class LinkWait:
         # Encoding and mixing go on beside the transfer, so they explain only a wait of their size.
         is_long = least.waited > max(LONG * step, SHORTEST_WAIT, 3 * arithmetic)
         was_long, self._was_long = self._was_long, is_long
-        if is_long and was_long and (gain := self._gain_of_auto(least._replace(compute=compute))):
+        if is_long and was_long and (gain := self._gain(least._replace(compute=compute))):
             self._has_said = True
             part = min(1.0, least.waited / step)
-            self._say(f"this job waits for its link for {part:.0%} of its time. {gain}")
+            advice = gain_of_auto(gain)
+            self._say(f"this job waits for its link for {part:.0%} of its time. {advice}")

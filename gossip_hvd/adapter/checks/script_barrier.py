@@ -18,11 +18,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gossip_hvd.collectives.script_calls import CallTotal, ScriptCalls
-from gossip_hvd.engine.choice import BRIEF
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.pace import Beat, Times, pace, sources_of
-from gossip_hvd.engine.round_timer import RoundTimes
 from gossip_hvd.quantities import in_words
+from gossip_hvd.tuning.measurements import RoundTimes
+from gossip_hvd.tuning.pace import Beat, Seconds, pace, sources_of
+from gossip_hvd.tuning.rule import BRIEF
 
 FEWEST_STEPS, MOST_STEPS = 24, 40
 """A verdict needs so many new steps of all ranks; a message holds at most so many."""
@@ -154,7 +154,7 @@ class ScriptBarrier:
         engine: Engine,
         messages: Sequence[Mapping[str, Any]],
         numbers: Sequence[int],
-        times: Times,
+        times: Seconds,
         node_sizes: Sequence[int],
     ) -> str:
         """Return the warning for these steps; empty if the calls cost little.
@@ -197,7 +197,7 @@ def _least_wait_for_link(messages: Sequence[Mapping[str, Any]]) -> float:
 
 
 def _replayed_step(
-    engine: Engine, numbers: Sequence[int], compute: Times, *, delayed: bool
+    engine: Engine, numbers: Sequence[int], compute: Seconds, *, delayed: bool
 ) -> float:
     """Return the mean seconds of a step on a free link, if nodes wait in these rounds only.
 

@@ -1,7 +1,6 @@
 """Chooses a row of the table of choices from predicted or measured steps, and says why.
 
-The candidates are in the order of preference. The first one is taken whose step is at most ``MORE``
-longer than the shortest of all; the step of a row that needs more steps counts as much longer.
+The rule is ``tuning.rule.select``, by which ``recipe="auto"`` chooses too.
 """
 
 from __future__ import annotations
@@ -17,16 +16,12 @@ from gossip_hvd.analysis.costs.prediction import Prediction, Study
 from gossip_hvd.analysis.costs.speeds import Speeds
 from gossip_hvd.analysis.costs.wires import BITS
 from gossip_hvd.methods import method_of
-from gossip_hvd.methods.choices import (
-    LAST_RESORT,
-    LONG_WAIT,
-    TOLERANCE,
-    Choice,
-    first_fast_enough,
-    suitable,
-)
 from gossip_hvd.methods.plan import of_method, plain_name
 from gossip_hvd.quantities import figure, in_words
+from gossip_hvd.tuning.choices import Choice, suitable
+from gossip_hvd.tuning.messages import LAST_RESORT
+from gossip_hvd.tuning.rule import LONG_WAIT, TOLERANCE, select
+from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 MORE = TOLERANCE - 1
 """By which part a step may be longer than the shortest one."""
@@ -46,6 +41,7 @@ class Advice:
         arguments: of ``DistributedOptimizer``, as Python text.
         reason: one or more sentences.
         rows: the rows of the table of choices that were compared, each with its prediction.
+        auto: the one of these that ``recipe="auto"`` should choose; None if it has none of them.
 
     Example:
         >>> from gossip_hvd.costs import Job, Speeds, advise, predict
@@ -59,11 +55,31 @@ class Advice:
     arguments: str
     reason: str
     rows: tuple[tuple[Choice, Prediction], ...] = ()
+    auto: Choice | None = None
 
     @property
     def row(self) -> Choice:
         """The chosen row of the table of choices; only ``recommend`` gives ``rows``."""
         return next(row for row, step in self.rows if step is self.choice)
+
+    @property
+    def to_type(self) -> str:
+        """``recipe='auto'`` if that should make this choice by itself; otherwise ``arguments``."""
+        return "recipe='auto'" if self.rows and self.row is self.auto else self.arguments
+
+    @property
+    def about_auto(self) -> str:
+        """A sentence on what ``recipe="auto"`` would do; empty if it does not suit the job."""
+        if self.auto is None:
+            return ""
+        options = self.auto.text if self.auto.arguments else "the default options"
+        if self.row is self.auto:
+            return f"recipe='auto' should choose {options}."
+        step = next(step for row, step in self.rows if row is self.auto)
+        return (
+            f"A step takes {in_words(self.choice.late)} with that, and {in_words(step.late)} with "
+            f"recipe='auto', which should choose {options}."
+        )
 
 
 def recommend(
@@ -90,20 +106,47 @@ def recommend(
     return best_of(rows, job, speeds, backward=backward)
 
 
-def best_of(rows: Sequence[Choice], job: Job, speeds: Speeds, *, backward: bool) -> Advice:
+def best_of(
+    rows: Sequence[Choice],
+    job: Job,
+    speeds: Speeds,
+    *,
+    backward: bool,
+    optimizer: OptimizerKind = OptimizerKind.SGD,
+) -> Advice:
     """Predict a step for each of these rows of the table of choices, and choose one."""
     predicted = []
     for row in rows:
         timing = row.timing if backward else of_method(row.timing)
         study = Study(row.method, job.in_one_segment() if row.segments else job)
         predicted.append((row, study.predict(speeds, timing, row.wire_dtype)))
-    return among(predicted, job.nodes)
+    in_4_bits = job.layout.nbytes / job.itemsize / 2 / speeds.bandwidth
+    is_slow = in_4_bits > LONG_WAIT * job.compute or len(rows) == 1
+    return among(predicted, job.nodes, optimizer, link_is_slow=is_slow)
 
 
-def among(rows: Sequence[tuple[Choice, Prediction]], nodes: int) -> Advice:
-    """Choose among rows of the table, in its order, each with its step on so many nodes."""
-    runs = [row.steps_on(nodes) * step.late for row, step in rows]
-    chosen, choice = rows[first_fast_enough(runs)]
+def among(
+    rows: Sequence[tuple[Choice, Prediction]],
+    nodes: int,
+    optimizer: OptimizerKind = OptimizerKind.SGD,
+    *,
+    link_is_slow: bool = True,
+) -> Advice:
+    """Choose among rows of the table, in its order, each with its step on so many nodes.
+
+    The sparse recipe changes the training most, so it is chosen only if the link is slow even for
+    4 bits, and never for the processor time that it saves.
+    """
+    costs = {
+        place: row.steps_on(nodes, optimizer) * step.late
+        for place, (row, step) in enumerate(rows)
+        if link_is_slow or not row.method.needs.shared
+    }
+    of_auto = {place: cost for place, cost in costs.items() if rows[place][0].is_among_auto}
+    auto = rows[select(of_auto)][0] if of_auto else None
+    chosen, choice = rows[select(costs)]
+    if auto and chosen.is_among_auto:
+        chosen, choice = rows[select(of_auto)]
     found, (first, before) = [_takes(choice)], rows[0]
     if chosen is first:
         found.append(f"No other choice saves {MORE:.0%} of it.")
@@ -114,7 +157,7 @@ def among(rows: Sequence[tuple[Choice, Prediction]], nodes: int) -> Advice:
     if _waits_long(choice):
         remedy = HIGHER_RATIO if chosen.name == "sparse" else LAST_RESORT
         found.append(f"Even so a step waits long. {remedy}")
-    return Advice(choice, chosen.text, " ".join(found), tuple(rows))
+    return Advice(choice, chosen.text, " ".join(found), tuple(rows), auto)
 
 
 def advise(predictions: Sequence[Prediction]) -> Advice:
@@ -136,7 +179,7 @@ def advise(predictions: Sequence[Prediction]) -> Advice:
         "method='crossover', timing='awc'"
     """
     ordered = sorted((p for p in predictions if p.method in METHODS), key=_change)
-    choice = ordered[first_fast_enough([p.late for p in ordered])]
+    choice = ordered[select({place: one.late for place, one in enumerate(ordered)})]
     return Advice(choice, _arguments(choice), " ".join(_reasons(choice, ordered)))
 
 

@@ -7,7 +7,7 @@ from functools import cached_property, lru_cache
 
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.methods.choices import LATE_WAIT
+from gossip_hvd.tuning.rule import LATE_WAIT
 
 NODES, RANKS = 100_000, 1024
 """The most nodes, and ranks of a node, that commands and files may name."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from gossip_hvd.methods.choices import multiple_on
 from gossip_hvd.quantities import figure
+from gossip_hvd.tuning.steps_needed import multiple_on
 
 STEPS_ALONE = {1: 1.0, 2: 1.6, 4: 2.5, 8: 3.5, 16: 5.1}
 """By number of machines, the multiple of all-reduce's steps that one machine needs for its loss.

@@ -27,12 +27,12 @@ from gossip_hvd.analysis.costs.speeds import (
     transfer_seconds,
 )
 from gossip_hvd.engine.backward import why_it_blocks
-from gossip_hvd.engine.choice import after_first_gradient, exposed, pipelined
 from gossip_hvd.engine.chunks import largest_chunk
-from gossip_hvd.engine.pace import Beat, Times, pace, sources_of
 from gossip_hvd.errors import unknown
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import BACKWARD, TIMINGS, Round, of_method
+from gossip_hvd.tuning.pace import Beat, Seconds, pace, sources_of
+from gossip_hvd.tuning.step_time import after_first_gradient, exposed, pipelined
 
 FEWEST = 8
 """Rounds over which the amount that is exchanged is averaged at least."""
@@ -290,7 +290,7 @@ def beat_of(
 
 
 @lru_cache(maxsize=4)
-def _delays(steps: int, nodes: int, chance: float, seconds: float) -> Times:
+def _delays(steps: int, nodes: int, chance: float, seconds: float) -> Seconds:
     """By how many seconds each node is late in each step, in several trials."""
     shape = steps, nodes, max(1, DRAWS // nodes)
     return np.where(np.random.default_rng(0).random(shape) < chance, seconds, 0.0)

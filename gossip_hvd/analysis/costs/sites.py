@@ -16,8 +16,8 @@ from dataclasses import replace
 
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.speeds import Speeds
-from gossip_hvd.engine.choice import after_first_gradient, exposed
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.tuning.step_time import after_first_gradient, exposed
 
 
 def in_sites(job: Job, sites: Sequence[int], speeds: Speeds) -> Job:

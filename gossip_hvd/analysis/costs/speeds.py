@@ -8,7 +8,6 @@ import numpy as np
 
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.loads import Load
-from gossip_hvd.engine.choice import NARROWING
 from gossip_hvd.engine.chunks import NARROW
 from gossip_hvd.transport import FAR
 from gossip_hvd.transport.mpi.tuning import CONNECTIONS
@@ -18,6 +17,9 @@ PAYLOAD = 0.94
 
 TCP_WINDOW = 3e6
 """Bytes that one TCP connection carries in a round trip, with Linux's default buffers."""
+
+NARROWING = 1e8
+"""Values a second that a core is assumed to quantize, read and mix; a running job measures it."""
 
 SELECTING = 2e8
 """Values a second that a core selects from and merges in a sparse sum, while its step waits."""

@@ -21,9 +21,11 @@ from gossip_hvd.analysis.costs.prediction import Prediction, Study
 from gossip_hvd.analysis.costs.sites import in_sites
 from gossip_hvd.analysis.costs.speeds import Speeds
 from gossip_hvd.analysis.costs.unequal_machines import UnequalMachines
-from gossip_hvd.engine.choice import BRIEF, LinkProbe
-from gossip_hvd.methods.choices import FEW, TOLERANCE, Choice, suitable
 from gossip_hvd.methods.sparse import RATIOS, USUAL, WORTH_OF_BYTES, Sparse, SparseState
+from gossip_hvd.tuning.choices import FEW, Choice, suitable
+from gossip_hvd.tuning.ratio_policy import LinkProbe
+from gossip_hvd.tuning.rule import TOLERANCE
+from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 PAYS = 1.1
 """From this speedup on, several machines are advised; the prediction is no more exact."""
@@ -69,6 +71,7 @@ class Situation:
         equal_gradients: whether all machines must step with the same gradient.
         unequal: the machines' speeds; None if all are equally fast.
         only: the name of the one row of the table of choices to consider; by default all count.
+        optimizer: its kind, on which the steps of gossip depend.
     """
 
     flat: Job
@@ -78,6 +81,7 @@ class Situation:
     equal_gradients: bool = False
     unequal: UnequalMachines | None = None
     only: str | None = None
+    optimizer: OptimizerKind = OptimizerKind.SGD
 
     @cached_property
     def job(self) -> Job:
@@ -127,7 +131,7 @@ class Situation:
     def one_machine(self, row: Choice, step: Prediction) -> OneMachine:
         """Compare one machine with a run of this row in which each machine keeps its batch."""
         worth = self.unequal.divided.achieved if self.unequal else None
-        steps = row.steps_on(self.job.nodes)
+        steps = row.steps_on(self.job.nodes, self.optimizer)
         return OneMachine(self.flat.nodes, self.flat.compute, step.late, steps, worth)
 
     def with_faster_links(self) -> Iterator[Situation]:
@@ -154,7 +158,7 @@ class Situation:
     def _recommend(self, job: Job) -> Advice:
         rows = suitable(job.nodes, equal_gradients=self.equal_gradients, late=job.has_late_nodes)
         rows = [row for row in rows if self.only in (None, row.name)]
-        return best_of(rows, job, self.speeds, backward=True)
+        return best_of(rows, job, self.speeds, backward=True, optimizer=self.optimizer)
 
     def _under_run(self, advice: Advice, job: Job) -> Iterator[tuple[Choice, Prediction]]:
         """Yield the rows of an advice, the sparse recipe's with the ratio that ``run`` takes."""
@@ -167,7 +171,7 @@ class Situation:
             followed = replace(
                 row,
                 arguments={**row.arguments, "compression_ratio": ratio},
-                steps={nodes: more_steps * steps for nodes, steps in row.steps.items()},
+                more_steps=more_steps,
             )
             yield followed, Study(followed.method, job).predict(self.speeds, row.timing)
 
@@ -176,7 +180,7 @@ class Situation:
         return Proposal(row, step, same_batch=False, speedup=speedup)
 
     def _dividing_batch(self, row: Choice, step: Prediction) -> Proposal:
-        seconds = row.steps_on(self.flat.nodes) * (step.late + STEP_OVERHEAD)
+        seconds = row.steps_on(self.flat.nodes, self.optimizer) * (step.late + STEP_OVERHEAD)
         return Proposal(row, step, same_batch=True, speedup=self.flat.compute / seconds)
 
 
@@ -191,7 +195,7 @@ def _followed_ratio(job: Job, speeds: Speeds) -> int:
         transfer = step.sent / speeds.bandwidth
         probe = LinkProbe(job.compute, step.waiting, transfer, stages * speeds.latency)
         state = method.start(job.nodes, 1, 0)
-        tuned = method.tuned(state, probe.load, probe.work / max(probe.compute, BRIEF))
+        tuned = method.tuned(state, probe.load, probe.work_share)
         assert isinstance(tuned, SparseState)
         if tuned.ratio == ratio:
             break

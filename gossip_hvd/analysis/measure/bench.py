@@ -27,9 +27,9 @@ from gossip_hvd.analysis.measure.team import Team
 from gossip_hvd.analysis.measure.uplinks import shared_uplinks
 from gossip_hvd.job.sites import hosts_of
 from gossip_hvd.methods import method_of
-from gossip_hvd.methods.choices import suitable
 from gossip_hvd.methods.plan import BACKWARD, PAPERS
 from gossip_hvd.topology.sites import written
+from gossip_hvd.tuning.choices import suitable
 
 TRANSFER, LARGEST = 0.25, 100_000_000
 """Seconds that the transfer takes of a model that the user does not name, and its most bytes."""

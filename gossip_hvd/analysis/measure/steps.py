@@ -10,12 +10,12 @@ from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.analysis.measure.team import Team
 from gossip_hvd.buffer.layout import Chunk, Field, Layout
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
-from gossip_hvd.engine.choice import FORWARD, LAYERS
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import ThreadProgress, drive
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import BACKWARD, GRADIENTS, WEIGHTS
+from gossip_hvd.tuning.step_time import FORWARD, LAYERS
 
 FIRST = 2
 """Steps that are not counted."""

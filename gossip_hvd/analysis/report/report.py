@@ -18,6 +18,7 @@ from gossip_hvd.analysis.report.spending import (
     COMPUTING,
     MESSAGES,
     PARTS,
+    fewer_waits,
     milliseconds,
     missed_overlap,
     parts_of,
@@ -178,7 +179,8 @@ class Report:
         delay = slowest.compute - spent[COMPUTING]
         blamed = slowest.score < STRAGGLER and delay >= spent[part] / 2
         model = next(iter(self.run.models.values()), {})
-        return suggestion(part, model, slowest.rank if blamed else None, bool(self.pairs.slow))
+        found = suggestion(part, slowest.rank if blamed else None, bool(self.pairs.slow))
+        return found or fewer_waits(model, self.times, len(self.run.nodes))
 
     def _about_nodes(self) -> Iterator[tuple[str, bool]]:
         """Which nodes were lost, and where to see those that have joined."""

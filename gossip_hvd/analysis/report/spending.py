@@ -7,16 +7,24 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from gossip_hvd.analysis.report.times import RankTimes
+from gossip_hvd.compression.codec import CODECS
 from gossip_hvd.engine.backward import why_it_blocks
-from gossip_hvd.engine.chunks import NARROW
-from gossip_hvd.methods.choices import LAST_RESORT, next_after
 from gossip_hvd.methods.contract import Method
-from gossip_hvd.methods.plan import BACKWARD
+from gossip_hvd.methods.crossover import Crossover
+from gossip_hvd.methods.plan import BACKWARD, plain_name
 from gossip_hvd.methods.registry import METHODS, method_in, method_of
+from gossip_hvd.tuning.advice import gain, smaller_all_reduce
+from gossip_hvd.tuning.config import ExchangeConfig
+from gossip_hvd.tuning.measurements import RoundTimes
+from gossip_hvd.tuning.messages import LAST_RESORT, options_to_try
+from gossip_hvd.tuning.rule import LONG_WAIT
+from gossip_hvd.tuning.step_time import StepModel, longest_transfer
 
 COMPUTING, GRADIENTS = "computing", "waiting for the node's gradients"
 MIXING, MESSAGES = "mixing", "waiting for messages"
 PARTS = (COMPUTING, GRADIENTS, MIXING, MESSAGES)
+
+NOTHING_FASTER = "No other options would reach the same loss clearly sooner."
 
 
 def parts_of(times: RankTimes) -> tuple[float, ...]:
@@ -51,12 +59,11 @@ def milliseconds(parts: Sequence[float], step: float) -> list[str]:
     return [f"{number / 10**decimals:.{decimals}f}" for number in (*whole, sum(whole))]
 
 
-def suggestion(part: str, model: Mapping[str, Any], slow_rank: int | None, slow_pair: bool) -> str:
-    """What to try against one part.
+def suggestion(part: str, slow_rank: int | None, slow_pair: bool) -> str | None:
+    """What to try against one part; None if that is for ``fewer_waits`` to say.
 
     Args:
         part: one of ``PARTS``.
-        model: the facts of the model that gossips.
         slow_rank: the slowest rank, if it is the cause.
         slow_pair: whether a pair of nodes is slow.
     """
@@ -74,7 +81,7 @@ def suggestion(part: str, model: Mapping[str, Any], slow_rank: int | None, slow_
         return "Try compression=hvd.Compression.fp16, or a larger backward_passes_per_step."
     if slow_pair:
         return "Check the slow links below; python -m gossip_hvd bench measures them."
-    return _fewer_waits(model)
+    return None
 
 
 def missed_overlap(model: Mapping[str, Any], ranks: Sequence[RankTimes]) -> str:
@@ -106,8 +113,26 @@ def _method_in(model: Mapping[str, Any]) -> Method | None:
         return None
 
 
-def _fewer_waits(model: Mapping[str, Any]) -> str:
-    """The next row of the table of choices, which shortens the wait for messages."""
-    quantized = str(model.get("wire_dtype")) in NARROW
-    row = next_after(_method_in(model), str(model.get("timing")), quantized=quantized)
-    return LAST_RESORT if row is None else f"Try {row.text}. Cost in accuracy: {row.accuracy}."
+def fewer_waits(model: Mapping[str, Any], ranks: Sequence[RankTimes], nodes: int) -> str:
+    """Say which options would shorten the wait for messages, by the rule of ``recipe="auto"``.
+
+    Args:
+        model: the facts of the model that gossips.
+        ranks: their times.
+        nodes: how many have trained together.
+    """
+    method = _method_in(model) or Crossover()  # A method of the user's own counts as gossip.
+    config = ExchangeConfig(plain_name(str(model.get("timing"))), model.get("wire_dtype"))
+    if config.wire_dtype is not None and str(config.wire_dtype).split("+")[0] not in CODECS:
+        return LAST_RESORT  # The files are damaged, or of a later release.
+    spent = spending(ranks)
+    hidden = 0.0 if config.is_delayed else sum(one.hidden for one in ranks) / len(ranks)
+    step = RoundTimes(sum(spent.values()) - spent[MESSAGES], spent[MESSAGES], hidden)
+    transfer = longest_transfer(step, delayed=config.is_delayed)
+    times = StepModel(step.compute, transfer, config.wire_dtype, hidden=hidden, nodes=nodes)
+    if method.needs.replicated:
+        row = smaller_all_reduce(method, times, config)
+        return f"Try {row.text}." if row else LAST_RESORT
+    if found := gain(method, config, (), times, step.compute + step.waited):
+        return options_to_try(found)
+    return LAST_RESORT if step.waited > LONG_WAIT * step.compute else NOTHING_FASTER

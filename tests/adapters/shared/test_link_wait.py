@@ -10,29 +10,56 @@ import pytest
 from tuned_job import POLL_INTERVAL, TunedJob
 
 from gossip_hvd.adapter.checks.link_wait import LinkWait
-from gossip_hvd.engine.choice import Choice
-from gossip_hvd.engine.round_timer import RoundTimer, RoundTimes
+from gossip_hvd.engine.autotune.round_timer import RoundTimer
+from gossip_hvd.tuning.config import ExchangeConfig
+from gossip_hvd.tuning.measurements import RoundTimes
 
-DEFAULT = Choice("backward", None)
+DEFAULT = ExchangeConfig("backward", None)
 
 
 def told(job, windows=3, arithmetic=0.0):
     """Return what rank 0 says after the ranks have reported these steps so many times."""
     said, nodes = [], job.train(8).engines[0].cluster.nodes
-    check = LinkWait(job.engines[0].gain_of_auto, said.append)
+    check = LinkWait(job.engines[0].tuner.gain_on_link, said.append)
     measured = {"step_seconds": job.step_seconds(6), "compute_seconds": job.compute}
     for engine in job.engines * windows:
-        message = {"rank": engine.rank, "least_wait": engine.least_wait, "measured": measured}
+        message = {
+            "rank": engine.rank,
+            "least_wait": engine.tuner.timer.least_wait(),
+            "measured": measured,
+        }
         check.hear(json.loads(json.dumps(message | {"arithmetic": arithmetic})), nodes)
     return said
 
 
 def test_the_gain_that_it_names_is_that_of_auto():
     (line,) = told(TunedJob(0.7, asked=DEFAULT))
-    assert line.endswith("it would choose timing='backward', wire_dtype='int4'.")
+    assert line.endswith("by timing='backward', wire_dtype='int4'.")
     predicted = float(re.search(r"should take (\d+) ms", line)[1]) / 1000
     polls = 7 * POLL_INTERVAL  # Request, data and answer each wait for some.
     assert predicted <= TunedJob(0.7).train(14).step_seconds() <= predicted + polls
+
+
+@pytest.mark.parametrize(
+    ("transfer", "asked", "given", "typed", "chosen"),
+    [
+        (0.7, ("blocking", None), ["timing"], "", "timing='blocking', wire_dtype='int4'"),
+        (0.5, ("backward", "bfloat16"), ["wire_dtype"], "", "'delayed', wire_dtype='bfloat16'"),
+        (4, ("backward", "float16"), ["wire_dtype"], " in place of wire_dtype='float16'", "'int4'"),
+    ],
+)
+def test_it_knows_the_options_that_were_given(transfer, asked, given, typed, chosen):
+    (line,) = told(TunedJob(transfer, cluster=2, asked=ExchangeConfig(*asked), given=given))
+    assert f"With recipe='auto'{typed} it should" in line
+    assert line.endswith(f"{chosen}.")
+
+
+def test_of_two_optimizers_only_the_first_advises():
+    first = TunedJob(0.4, asked=DEFAULT)
+    second = TunedJob(0.4, asked=DEFAULT, beside=first)
+    assert len(told(first)) == 1
+    tuner = second.engines[0].tuner
+    assert tuner.gain_on_link(tuner.timer.least_wait()) is None
 
 
 def test_one_slow_backward_pass_does_not_shorten_the_wait():
@@ -55,8 +82,8 @@ def test_late_peers_are_no_slow_link(late):
         (0.9, DEFAULT, {"windows": 1}),
         (0.9, DEFAULT, {"arithmetic": 0.5}),
         (0.11, DEFAULT, {}),
-        (2.5, Choice("awc", "int4"), {}),
-        (0.9, Choice("auto", "auto"), {}),
+        (2.5, ExchangeConfig("delayed", "int4"), {}),
+        (0.9, ExchangeConfig("auto", "auto"), {}),
     ],
     ids=["one window", "a slow processor", "a short wait", "nothing is better", "with auto"],
 )

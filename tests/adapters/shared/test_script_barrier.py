@@ -18,10 +18,10 @@ from gossip_hvd.adapter.checks.script_barrier import (
 )
 from gossip_hvd.collectives import script_calls
 from gossip_hvd.collectives.script_calls import script_line
-from gossip_hvd.engine.choice import Choice
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.tuning.config import ExchangeConfig
 
-BLOCKING, DELAYED = Choice("atc", None), Choice("awc", None)
+BLOCKING, DELAYED = ExchangeConfig("blocking", None), ExchangeConfig("delayed", None)
 LINE = "train.py:7 (allreduce)"
 
 

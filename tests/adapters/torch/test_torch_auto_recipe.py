@@ -14,9 +14,9 @@ from slow_link import late_machines, slow_link
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.advice import advise_for_attach
-from gossip_hvd.engine.tuner import TRIAL
 from gossip_hvd.job.reports import Reports
 from gossip_hvd.torch import ddp
+from gossip_hvd.tuning.link_policy import TRIAL
 
 pytestmark = pytest.mark.large_model
 
@@ -94,7 +94,7 @@ def test_a_job_without_auto_says_once_what_would_pay_against_late_machines(me: R
         trained(me, steps=42, each_step=lambda: (pass_step(), me.settle()))
     lines = [line for line in told if "now and then late" in line]
     assert len(lines) == (me.rank == 0)
-    assert all("With segments='one', timing='delayed' a step should take" in one for one in lines)
+    assert all(one.endswith("by segments='one', timing='delayed'.") for one in lines)
 
 
 @on_ranks([Job(4)])

@@ -24,12 +24,12 @@ from gossip_hvd.buffer import device as devices
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.compression.codec import Side
 from gossip_hvd.compression.sparse import TopK
-from gossip_hvd.engine.choice import Choice
+from gossip_hvd.engine.autotune.link_tuner import LinkTuner
+from gossip_hvd.engine.autotune.round_timer import RoundTimer
 from gossip_hvd.engine.device_stage import runs_on_device
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flight_state import FlightState
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.tuner import AutoTuner
 from gossip_hvd.engine.update import Update
 from gossip_hvd.errors import NotFiniteError, PlanError
 from gossip_hvd.methods import (
@@ -51,6 +51,7 @@ from gossip_hvd.torch.core.device.top_k import DeviceTopK
 from gossip_hvd.torch.core.groups import torchrun
 from gossip_hvd.torch.core.reduction import gradients
 from gossip_hvd.torch.core.reduction.reduction import NodeReduction
+from gossip_hvd.tuning.config import ExchangeConfig
 
 SIZES = (3, 16, 0, 17_000, 5)
 CPU = torch.device("cpu")
@@ -261,7 +262,9 @@ def test_auto_counts_queued_work_as_computation() -> None:
     with a_card() as device:
         nodes = Nodes(device, Crossover(), "atc", node_size=1)
     ctx, seconds = nodes.sim.engines[0].ctx, []
-    tuner = AutoTuner(Crossover(), Choice("auto", "auto"), print, lambda: sum(seconds))
+    tuner = LinkTuner(
+        Crossover(), ExchangeConfig("auto", "auto"), print, timer=RoundTimer(lambda: sum(seconds))
+    )
     engine = Engine(ctx, Crossover(), tuner=tuner)
     nodes.sim.engines[0] = engine
     tuner._rounds_to_review = 2

@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 
 from gossip_hvd.methods.plan import Round
 
-Times = NDArray[np.float64]
+Seconds = NDArray[np.float64]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ def sources_of(plan: Round) -> frozenset[int]:
     return frozenset(transfer.peer for stage in stages for transfer in stage.receives)
 
 
-def pace(beats: Sequence[Beat], compute: float, late: Times | None = None) -> float:
+def pace(beats: Sequence[Beat], compute: float, late: Seconds | None = None) -> float:
     """Mean seconds of a step.
 
     Args:
@@ -76,7 +76,7 @@ def pace(beats: Sequence[Beat], compute: float, late: Times | None = None) -> fl
     return float(np.mean(end - half)) / (len(beats) - len(beats) // 2)
 
 
-def _latest(times: Times, peers: Collection[int]) -> Times:
+def _latest(times: Seconds, peers: Collection[int]) -> Seconds:
     """For each node, the latest time among itself and its peers."""
     if len(times) == 1:
         return times

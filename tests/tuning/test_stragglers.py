@@ -10,16 +10,18 @@ import pytest
 
 from benchmarks.delays import delays
 from gossip_hvd.adapter.checks.late_machines import LateMachines, plain_samples
-from gossip_hvd.engine.choice import Choice, Times, follow, possible
-from gossip_hvd.engine.lateness import RankSamples, Timeline
-from gossip_hvd.engine.processor import Processor
-from gossip_hvd.engine.round_timer import KEPT, StepSample
-from gossip_hvd.engine.tuner import TRIAL
+from gossip_hvd.engine.autotune.round_timer import KEPT
 from gossip_hvd.methods import Crossover
+from gossip_hvd.tuning.advice import Gain
+from gossip_hvd.tuning.config import ExchangeConfig, candidates
+from gossip_hvd.tuning.link_policy import TRIAL, LinkState, Measured, update
+from gossip_hvd.tuning.measurements import Processor, RankSamples, RecentSteps, StepSample
+from gossip_hvd.tuning.step_time import StepModel
+from gossip_hvd.tuning.stragglers import Timeline
 
 NODES, STEP, METHOD = 16, 0.3, Crossover("shift")
-CHOICES = possible(Choice("auto", "auto", "auto"), METHOD.timings)
-DEFAULT, BOTH = Choice("atc", None), Choice("awc", None, "one")
+CHOICES = candidates(ExchangeConfig("auto", "auto", "auto"), METHOD, NODES)
+DEFAULT, BOTH = ExchangeConfig("backward", None), ExchangeConfig("delayed", None, "one")
 FIRST_REVIEW = TRIAL - 1
 
 
@@ -48,8 +50,11 @@ def lateness(multiples, segments=18, **more):
 
 def chosen(multiples, present=DEFAULT, transfer=0.0, **more):
     late = lateness(multiples, **more)
-    times = Times(late.compute if late else STEP, transfer, 1.0, 1e5, 32, nodes=NODES, late=late)
-    return follow(CHOICES, present, times._replace(hidden=0.6 * STEP))
+    compute = late.compute if late else STEP
+    model = StepModel(compute, transfer, hidden=0.6 * STEP, nodes=NODES, late=late)
+    waited = model.punctual_step(present) - compute
+    steps = RecentSteps(compute, waited, (waited,), compute)
+    return update(LinkState(CHOICES, present, reviews_needed=1), Measured(steps, model))[1].config
 
 
 def noise(sigma, steps, seed):
@@ -77,8 +82,10 @@ def test_later_reviews_keep_that_choice(pattern):
 
 
 def test_fewer_peers_come_before_a_delay_and_fewer_bits_beside_them():
-    assert chosen(noise(0.16, KEPT, 0)) == Choice("atc", None, "one")
-    assert chosen(delays("pauses", KEPT, NODES), transfer=0.5) == Choice("awc", "int4", "one")
+    assert chosen(noise(0.16, KEPT, 0)) == ExchangeConfig("backward", None, "one")
+    assert chosen(delays("pauses", KEPT, NODES), transfer=0.5) == ExchangeConfig(
+        "delayed", "int4", "one"
+    )
 
 
 @pytest.mark.parametrize("steps", [FIRST_REVIEW, KEPT])
@@ -123,7 +130,7 @@ def test_a_node_that_is_always_slower_is_named_and_changes_nothing():
 
 def test_the_check_speaks_once_after_two_windows_and_its_messages_are_small():
     said, nodes = [], [[rank] for rank in range(NODES)]
-    check = LateMachines(lambda timeline: "Gain.", said.append)
+    check = LateMachines(lambda timeline: Gain(BOTH, 0.5, 0.3, 1.5, {}), said.append)
     for window in range(3):
         for rank, mine in enumerate(samples(delays("slow", KEPT, NODES) * noise(0.01, KEPT, 0))):
             text = json.dumps({"rank": rank, "steps": plain_samples(mine)})

@@ -1,27 +1,73 @@
-"""Lets all ranks agree on what late nodes cost: the lowest collects their samples, and answers."""
+"""Gives all ranks the same measurements, so that they make the same decision."""
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Collection, Generator, Iterator
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.choice import Lateness
-from gossip_hvd.engine.lateness import RankSamples, Timeline
-from gossip_hvd.engine.processor import Processor
-from gossip_hvd.engine.round_timer import RoundTimer, StepSample
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.vote import largest_everywhere
 from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 from gossip_hvd.transport.recorder import Recorder
+from gossip_hvd.tuning.measurements import Lateness, Processor, RankSamples, StepSample
+from gossip_hvd.tuning.stragglers import Timeline
 
 PURPOSE = "compare the times of their steps"
 
+Record = TypeVar("Record", bound=tuple[Any, ...])
+
+
+def vote(
+    rounds: RoundRunner, mine: Record, purpose: str, smallest: Collection[str] = ()
+) -> Generator[Subject, None, Record]:
+    """Return a record with the largest of each number over all ranks; all must call.
+
+    Args:
+        rounds: the engine's.
+        mine: a named tuple of numbers and of further tuples, of the same shape on all ranks.
+        purpose: what the ranks are waiting to do, for a timeout's message.
+        smallest: the fields of which the smallest number is taken instead.
+    """
+    signed = [*_signed_numbers(mine, smallest)]
+    numbers = [sign * number for sign, number in signed]
+    largest = yield from largest_everywhere(rounds.ctx, rounds.sequence, numbers, purpose)
+    agreed = (sign * number for (sign, _), number in zip(signed, largest, strict=True))
+    found: Record = _filled(mine, agreed)
+    return found
+
+
+def _signed_numbers(
+    value: Any, smallest: Collection[str], sign: int = 1
+) -> Iterator[tuple[int, float]]:
+    """Yield the numbers of nested tuples, each with −1 if its field is among ``smallest``."""
+    if not isinstance(value, tuple):
+        yield sign, value
+        return
+    for name, item in zip(getattr(value, "_fields", [""] * len(value)), value, strict=True):
+        yield from _signed_numbers(item, smallest, -1 if name in smallest else sign)
+
+
+def _filled(like: Any, numbers: Iterator[float]) -> Any:
+    """Return nested tuples of this shape with these numbers; whole numbers become ``int``."""
+    if not isinstance(like, tuple):
+        number = next(numbers)
+        return int(number) if number.is_integer() else number
+    return getattr(type(like), "_make", tuple)([_filled(item, numbers) for item in like])
+
+
+class _Verdict(NamedTuple):
+    """What the lowest rank has found; the others vote zeros."""
+
+    has_barrier: bool
+    late: Lateness
+
 
 class LatenessVote:
-    """One rank's part in the votes of a tuner; only the lowest rank replays the steps.
+    """Finds what late nodes cost: the lowest rank collects all samples, replays them, and answers.
 
     Attributes:
         has_barrier: whether the program waits for all ranks in every step, as far as is known.
@@ -31,26 +77,25 @@ class LatenessVote:
         self.has_barrier = False
 
     def run(
-        self, rounds: RoundRunner, timer: RoundTimer, steps: int, *, must_show: bool
+        self, rounds: RoundRunner, samples: RankSamples, *, must_show: bool
     ) -> Generator[Subject, None, Lateness | None]:
         """Return the same lateness on all ranks, or None; all must call.
 
         Args:
             rounds: the engine's.
-            timer: has this rank's samples.
-            steps: how many of them to compare; all ranks have as many.
+            samples: this rank's; all ranks have as many.
             must_show: whether the rounds have had the first pattern of waits, and so must have
                 waited about as long as the replay of that pattern.
         """
-        rows = yield from _Gathering(rounds, _packed(timer, steps)).rows()
+        rows = yield from _Gathering(rounds, _packed(samples)).rows()
         found, self.has_barrier = None, self.has_barrier and bool(rows)
         if rows:
             nodes = [[_unpacked(rows[rank]) for rank in node] for node in rounds.ctx.nodes]
             found = self._judge(rounds, Timeline.of(nodes), must_show=must_show)
-        mine = [self.has_barrier, *(found or [0.0] * len(Lateness._fields))]
-        barrier, *agreed = yield from largest_everywhere(rounds.ctx, rounds.sequence, mine, PURPOSE)
-        self.has_barrier = bool(barrier)
-        return Lateness(*agreed) if any(agreed) else None
+        mine = _Verdict(self.has_barrier, found or Lateness(0.0, 0.0, 0.0, 0.0, 0.0))
+        verdict = yield from vote(rounds, mine, PURPOSE)
+        self.has_barrier = bool(verdict.has_barrier)
+        return verdict.late if any(verdict.late) else None
 
     def _judge(
         self, rounds: RoundRunner, timeline: Timeline | None, *, must_show: bool
@@ -100,9 +145,9 @@ class _Gathering:
         return Facts(text, tuple(peers))
 
 
-def _packed(timer: RoundTimer, steps: int) -> Array:
-    samples = [*timer.samples][-steps:]
-    return np.array([*timer.processor, *(value for one in samples for value in one)], np.float64)
+def _packed(samples: RankSamples) -> Array:
+    values = (value for step in samples.steps for value in step)
+    return np.array([*samples.processor, *values], np.float64)
 
 
 def _unpacked(row: Array) -> RankSamples:

@@ -59,7 +59,7 @@ class DryRun:
         ctx: this rank's.
         sequence: of the last flight, whose tags are free again.
         peers: the bytes of the whole round.
-        fraction: the part of them that is sent; equal on all ranks.
+        fraction: the multiple of them that is sent; equal on all ranks.
     """
 
     def __init__(self, ctx: RankContext, sequence: int, peers: PeerBytes, fraction: float) -> None:

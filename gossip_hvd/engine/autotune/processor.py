@@ -10,12 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
-
-class Processor(NamedTuple):
-    """The cores on which a rank may run; ranks that share them have the same ``name``."""
-
-    name: int
-    cores: int
+from gossip_hvd.tuning.measurements import Processor
 
 
 class CpuTimes(NamedTuple):
@@ -28,6 +23,10 @@ class CpuTimes(NamedTuple):
 
     used: float = 0.0
     queued: float = 0.0
+
+    def since(self, before: CpuTimes) -> CpuTimes:
+        """Return the seconds since these earlier times."""
+        return CpuTimes(self.used - before.used, self.queued - before.queued)
 
 
 @cache

@@ -18,17 +18,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import cycle, islice
-from typing import NamedTuple
 
 import numpy as np
 
-from gossip_hvd.engine.choice import BRIEF, Lateness
-from gossip_hvd.engine.pace import Beat, Times, pace, sources_of
-from gossip_hvd.engine.processor import Processor
-from gossip_hvd.engine.round_timer import StepSample
-from gossip_hvd.methods.choices import LATE_WAIT
 from gossip_hvd.methods.contract import Method, State
 from gossip_hvd.methods.plan import Round, with_one_peer
+from gossip_hvd.tuning.measurements import Lateness, Processor, RankSamples, StepSample
+from gossip_hvd.tuning.pace import Beat, Seconds, pace, sources_of
+from gossip_hvd.tuning.rule import BRIEF, LATE_WAIT
 
 FEWEST_STEPS = 6
 """Steps that all ranks must have timed."""
@@ -55,13 +52,6 @@ FREE_LINK = 1e-9
 """Seconds of an exchange in a replay; with 0 there would be none."""
 
 
-class RankSamples(NamedTuple):
-    """One rank's last steps, and the cores on which it has computed them."""
-
-    processor: Processor
-    steps: Sequence[StepSample]
-
-
 @dataclass(frozen=True)
 class Timeline:
     """The same steps on all nodes; each array has the shape (steps, nodes), and is in seconds.
@@ -75,9 +65,9 @@ class Timeline:
     """
 
     numbers: Sequence[int]
-    began: Times
-    compute: Times
-    waited: Times
+    began: Seconds
+    compute: Seconds
+    waited: Seconds
     is_cpu_bound: bool
 
     @classmethod
@@ -109,7 +99,7 @@ class Timeline:
         return cls(rounds, began[kept], compute[kept], waited[kept], is_cpu_bound)
 
     @cached_property
-    def slowness(self) -> Times:
+    def slowness(self) -> Seconds:
         """The seconds by which each node is always slower than the median node; mostly zeros."""
         usual = np.median(self.compute, axis=0)
         deviation = 1.4826 * np.median(np.abs(self.compute - usual))
@@ -118,7 +108,7 @@ class Timeline:
         return np.where(np.abs(excess) > SIGNIFICANT * error_of_median, excess, 0.0)
 
     @property
-    def usual_compute(self) -> Times:
+    def usual_compute(self) -> Seconds:
         """The seconds of each node's usual step, without differences that may be chance."""
         return self.slowness + float(np.median(self.compute - self.slowness))
 
@@ -170,13 +160,13 @@ class Timeline:
         return bool(2 * self.waited.mean() >= seconds)
 
     @cached_property
-    def _varying(self) -> Times:
+    def _varying(self) -> Seconds:
         """The computation without the nodes' lasting differences, and without its one peak."""
         varying = self.compute - self.slowness
-        clipped: Times = np.minimum(varying, np.sort(varying, axis=None)[-2])
+        clipped: Seconds = np.minimum(varying, np.sort(varying, axis=None)[-2])
         return clipped
 
-    def _resampled(self) -> Times:
+    def _resampled(self) -> Seconds:
         """Repeat the steps, and give each repetition's delays to other nodes.
 
         Returns:
@@ -188,7 +178,7 @@ class Timeline:
             self._varying[:, random.permuted(in_order, axis=0)]
             for _ in range(math.ceil(REPLAYED_STEPS / steps))
         ]
-        resampled: Times = np.concatenate(repetitions) + self.slowness[:, None]
+        resampled: Seconds = np.concatenate(repetitions) + self.slowness[:, None]
         return resampled
 
 

@@ -1,0 +1,127 @@
+"""Times the last steps of a model on one rank; it sends nothing, and waits for nothing."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from statistics import median
+
+from gossip_hvd.engine.autotune.processor import CpuTimes, cpu_times, this_processor
+from gossip_hvd.engine.flight import Flight
+from gossip_hvd.tuning.measurements import RankSamples, RoundTimes, StepSample
+
+KEPT = 32
+"""Rounds whose times are kept."""
+
+
+class RoundTimer:
+    """Divides the time from one round to the next between the program and this library.
+
+    Args:
+        clock: seconds.
+        cpu_clock: returns this process's use of its cores.
+
+    Attributes:
+        times: of the last steps, the oldest first.
+        samples: of the last steps that ``keep_sample`` was called for, but never the first step.
+        alone: the last step, with the wait and the work for this model only.
+        sees_backward: whether the adapter reports gradients during backward.
+    """
+
+    def __init__(
+        self,
+        clock: Callable[[], float] = time.monotonic,
+        cpu_clock: Callable[[], CpuTimes] = cpu_times,
+    ) -> None:
+        self.clock, self._cpu_clock = clock, cpu_clock
+        self.times: deque[RoundTimes] = deque(maxlen=KEPT)
+        self.samples: deque[StepSample] = deque(maxlen=KEPT)
+        self.alone = self._partners = RoundTimes(0.0, 0.0, 0.0)
+        self.sees_backward, self._overlaps = False, True
+        self._first_gradient: float | None = None
+        self._began = self._ended = clock()
+        self._cpu_at_begin = self._cpu_at_end = cpu_clock()
+        self._cpu = CpuTimes()
+        self._own_work = self._polled = 0.0
+
+    def backward_begins(self) -> None:
+        """Note that the first gradient of a step is ready."""
+        self._first_gradient, self.sees_backward = self.clock(), True
+
+    @contextmanager
+    def working(self) -> Iterator[None]:
+        """Count the time in this context, in the middle of a step, as the library's own work."""
+        began = self.clock()
+        yield
+        self._own_work += self.clock() - began
+
+    def round_begins(self, early: Flight | None, polled: float) -> None:
+        """Note that a round is due.
+
+        Args:
+            early: its flight, if backward has started it.
+            polled: the processor time of the polling thread so far.
+        """
+        self._began, self._cpu_at_begin = self.clock(), self._cpu_clock()
+        self._cpu = self._cpu_at_begin.since(self._cpu_at_end)
+        # That thread costs the program time only as far as the program has waited for a core.
+        self._own_work += max(0.0, min(polled - self._polled, self._cpu.queued))
+        self._polled = polled
+        if early is not None:  # A loop whose steps cannot be predicted leaves the chunks waiting.
+            stage = early.stages[0]
+            self._overlaps = 2 * len(stage.waiting) <= len(stage.chunks)
+
+    def round_ends(self) -> None:
+        """Note that the round is over."""
+        began, first, others = self._began, self._first_gradient, self._partners
+        compute = max(0.0, began - self._ended)
+        hidden = min(began - first, compute) if first is not None and self._overlaps else 0.0
+        self.alone = RoundTimes(compute, self.clock() - began, hidden, self._own_work)
+        waited, own_work = self.alone.waited + others.waited, self._own_work + others.own_work
+        self.times.append(RoundTimes(compute, waited, max(hidden, others.hidden), own_work))
+        self._first_gradient, self._own_work = None, 0.0
+        self._partners = RoundTimes(0.0, 0.0, 0.0)
+
+    def program_resumes(self) -> tuple[float, CpuTimes]:
+        """Begin the next step; return the seconds and the processor time since ``round_begins``."""
+        self._ended, self._cpu_at_end = self.clock(), self._cpu_clock()
+        return self._ended - self._began, self._cpu_at_end.since(self._cpu_at_begin)
+
+    def leave_out(self, seconds: float, cpu: CpuTimes) -> None:
+        """Take the time of another model's round out of this step's computation."""
+        used, queued = self._cpu_at_end
+        self._ended += seconds
+        self._cpu_at_end = CpuTimes(used + cpu.used, queued + cpu.queued)
+
+    def add_partner(self, step: RoundTimes) -> None:
+        """Count the wait and the work of a model with the same options as this step's own."""
+        known = self._partners
+        hidden, own_work = max(known.hidden, step.hidden), known.own_work + step.own_work
+        self._partners = RoundTimes(0.0, known.waited + step.waited, hidden, own_work)
+
+    def keep_sample(self, number: int) -> bool:
+        """Keep the step that this round has just ended; False for the first, which compiles."""
+        if len(self.times) < 2:
+            return False
+        if self.samples and number <= self.samples[-1].number:  # An older state was loaded.
+            self.samples.clear()
+        step = self.times[-1]
+        began = self._began - step.compute
+        self.samples.append(StepSample(number, began, step.compute, step.waited, *self._cpu))
+        return True
+
+    def rank_samples(self, count: int = KEPT) -> RankSamples:
+        """Return so many of the last samples, for a ``Timeline`` of all nodes."""
+        return RankSamples(this_processor(), tuple(self.samples)[-count:])
+
+    def least_wait(self) -> RoundTimes | None:
+        """Return the usual times, with the wait of the shortest exchange; None before a round."""
+        times = tuple(self.times)
+        if not times:
+            return None
+        usual = RoundTimes(*map(median, zip(*times, strict=True)))
+        # After a slow backward pass the wait is short, but the exchange is not.
+        exchange = min(one.hidden + one.waited for one in times)
+        return usual._replace(waited=max(0.0, exchange - usual.hidden))

@@ -1,0 +1,100 @@
+"""The options among which a running job may change, and the candidates for a given job."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from gossip_hvd.compression.modulo import WIDTHS
+from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.plan import DELAYED, WEIGHTS, of_method
+from gossip_hvd.methods.recipes import AUTO
+from gossip_hvd.tuning.choices import CHOICES, ONE_SEGMENT
+
+
+class ExchangeConfig(NamedTuple):
+    """Three options of ``DistributedOptimizer``. In what a job asks for, each may be ``"auto"``.
+
+    Attributes:
+        timing: ``"backward"``, ``"blocking"`` or ``"delayed"``; never a name from the papers.
+        wire_dtype: None for the weights' own dtype.
+        segments: ``"one"`` for one peer in a round, or None for the job's own segments.
+    """
+
+    timing: str
+    wire_dtype: str | None
+    segments: str | None = None
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether a round travels during the next step."""
+        return self.timing == DELAYED
+
+    @property
+    def is_quantized(self) -> bool:
+        """Whether weights travel in 8 bits or fewer."""
+        return self.weights_dtype in WIDTHS
+
+    @property
+    def has_one_peer(self) -> bool:
+        """Whether all segments have the same peer in a round."""
+        return self.segments == ONE_SEGMENT
+
+    @property
+    def weights_dtype(self) -> str | None:
+        """The part of ``wire_dtype`` that is for weights: ``"int4"`` of ``"int4+int8"``."""
+        return self.wire_dtype and self.wire_dtype.partition("+")[0]
+
+    def stored(self) -> dict[str, str | None]:
+        """Return the values that a checkpoint stores, with the papers' names of timings."""
+        segments = {"segments": self.segments} if self.segments else {}
+        return {"timing": of_method(self.timing), "wire_dtype": self.wire_dtype, **segments}
+
+    def __str__(self) -> str:
+        """Return the options as a user types them."""
+        wire = f", wire_dtype={self.wire_dtype!r}" if self.wire_dtype else ""
+        segments = f"segments={self.segments!r}, " if self.segments else ""
+        return f"{segments}timing={self.timing!r}{wire}"
+
+
+_ROWS = {
+    ExchangeConfig(row.timing, row.wire_dtype, row.segments): row
+    for row in CHOICES
+    if row.is_among_auto
+}
+
+
+def candidates(asked: ExchangeConfig, method: Method, nodes: int) -> tuple[ExchangeConfig, ...]:
+    """Return what a job may use, in the order of preference; it begins with the first.
+
+    These are the rows of gossip in the table of choices, with the options that are not ``"auto"``
+    as they were given. One peer is a candidate only on as many nodes as its rows are advised for.
+    """
+    given = {name: value for name, value in asked._asdict().items() if value != AUTO}
+    timings = method.delayed().timings
+    found = (
+        config._replace(**given)
+        for config, row in _ROWS.items()
+        if "timing" in given or of_method(config.timing) in timings
+        if not config.has_one_peer or ("segments" not in given and nodes in row.nodes)
+    )
+    return tuple(dict.fromkeys(found))
+
+
+def open_options(method: Method, given: Collection[str]) -> list[str]:
+    """Return the names of the options that ``recipe="auto"`` may choose beside those given."""
+    needs = method.needs
+    can_delay = "awc" in needs.timings and needs.late and bool(needs.gossiped)
+    matters = {
+        "timing": can_delay or method.delayed().reduces_late("awc"),
+        "wire_dtype": WEIGHTS in needs.gossiped,
+        "segments": can_share_peers(method),
+    }
+    return [name for name in matters if matters[name] and name not in given]
+
+
+def can_share_peers(method: Method) -> bool:
+    """Whether a running job can give all segments one peer: each round mixes all, by segment."""
+    if method.options().get("stream", 1) != 1:
+        return False
+    return method.linear and method.needs.segmented and bool(method.needs.gossiped)

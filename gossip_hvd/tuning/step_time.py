@@ -1,0 +1,151 @@
+"""Predicts the time of a step with each candidate, from what a job has measured with one of them.
+
+    blocking, backward   step = compute + part · (overlapping + exposed(max(t, work)))
+    delayed              step = compute + part · (max(pipelined(t), compute + work) − compute)
+
+Here t is the time of a round's bytes on that wire, ``work`` is the processor's time for them, and
+``part`` of all steps have a round. Fewer bits do not shorten the latency, and add the trip of the
+receiver's answer. To each step comes the wait for late peers. ``plan`` predicts with the same
+``exposed`` and ``pipelined``, from the numbers of a cluster (``analysis/costs/prediction.py``).
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from gossip_hvd.compression.codec import CODECS
+from gossip_hvd.tuning.config import ExchangeConfig
+from gossip_hvd.tuning.measurements import CodecTimes, Lateness, RoundTimes
+from gossip_hvd.tuning.rule import BRIEF
+from gossip_hvd.tuning.steps_needed import OptimizerKind, gossip_steps
+
+FORWARD = 1 / 3
+"""The part of a step's computation that comes before backward."""
+
+LAYERS = 16
+"""In how many equal parts backward is assumed to yield the gradients."""
+
+SPLITTING, TIMELY = 5e7, 0.15
+"""Values a second that a core splits for a delayed all-reduce; the part of it that blocks."""
+
+
+def after_first_gradient(compute: float) -> float:
+    """Seconds of a step's computation in which gradients can travel, if nothing is measured."""
+    return compute * (1 - FORWARD) * (1 - 1 / LAYERS)
+
+
+def exposed(transfer: float, latency: float, hidden: float, mixing: float = 0.0) -> float:
+    """Seconds for which a step waits for a round that begins ``hidden`` seconds before its end.
+
+    The last gradient, its latency and the mixing are never hidden.
+    """
+    return max(transfer - hidden, transfer / LAYERS + mixing) + latency
+
+
+def pipelined(compute: float, transfer: float, latency: float) -> float:
+    """Seconds from one delayed exchange to the next, if each chunk is sent again once applied.
+
+    Two rounds are then under way at a time, so a round has two steps for its bytes and its latency.
+    """
+    return max(transfer, latency, (min(compute, transfer + latency) + transfer + latency) / 2)
+
+
+def longest_transfer(step: RoundTimes, *, delayed: bool) -> float:
+    """Return the longest time that a round's bytes can have taken in such a step."""
+    if delayed:
+        return step.waited + step.compute
+    return min(step.waited + step.hidden, LAYERS * step.waited)  # the inverse of ``exposed``
+
+
+class StepModel(NamedTuple):
+    """All that the time of a job's step depends on, in seconds.
+
+    Attributes:
+        compute: of the program alone, between two rounds.
+        transfer: that the link needs for the bytes of a round in ``wire_dtype``.
+        wire_dtype: for which ``transfer`` holds; None for the weights' own.
+        bits: of a weight in memory.
+        latency: of one way to the farthest peer, if that counts.
+        hidden: from the first gradient to the round; 0 if nothing can be sent then.
+        overlapping: that the program loses if a round is prepared and sent during backward.
+        codec: the processor's work on a round.
+        part: of the rounds that mix, 0 to 1.
+        split: for all-reduce, its bits when it is delayed over its bits otherwise; 0 for gossip.
+        values: how many a rank of an all-reduce would have to split.
+        late: what late peers cost; None if nothing.
+        nodes: how many train together.
+        optimizer: its kind.
+    """
+
+    compute: float
+    transfer: float
+    wire_dtype: str | None = None
+    bits: float = 32
+    latency: float = 0.0
+    hidden: float = 0.0
+    overlapping: float = 0.0
+    codec: CodecTimes = CodecTimes()
+    part: float = 1.0
+    split: float = 0.0
+    values: float = 0.0
+    late: Lateness | None = None
+    nodes: int = 2
+    optimizer: OptimizerKind = OptimizerKind.SGD
+
+    def step(self, config: ExchangeConfig) -> float:
+        """Return the seconds of a step with these options."""
+        return self.punctual_step(config) + self.late_wait(config)
+
+    def steps_needed(self, config: ExchangeConfig) -> float:
+        """Return the multiple of all-reduce's steps that these options need for its loss."""
+        # The optimizers of an all-reduce all get the same gradient, whatever their kind.
+        optimizer = OptimizerKind.SGD if self.split else self.optimizer
+        delayed, one_peer = config.is_delayed, config.has_one_peer
+        return gossip_steps(self.nodes, optimizer, delayed=delayed, one_peer=one_peer)
+
+    def bits_with(self, config: ExchangeConfig) -> float:
+        """Return the bits in which a weight travels with these options."""
+        name = config.weights_dtype
+        return min(self.bits, CODECS[name].bits) if name else self.bits
+
+    def transfer_with(self, config: ExchangeConfig) -> float:
+        """Return the seconds that the link needs for a round's bytes with these options."""
+        if config.wire_dtype == self.wire_dtype:
+            return self.transfer
+        measured = config._replace(wire_dtype=self.wire_dtype)
+        return max(self.transfer * self.bits_with(config) / self.bits_with(measured), BRIEF)
+
+    def punctual_step(self, config: ExchangeConfig) -> float:
+        """Return the seconds of a step if no peer is late."""
+        transfer, latency = self.transfer_with(config), self._latency(config)
+        quantizing = self.codec.quantizing if config.is_quantized else 0.0
+        work = self.codec.mixing + quantizing
+        if not config.is_delayed:
+            applying = self.codec.mixing + quantizing / 2  # Only encoding comes before the step.
+            wait = exposed(max(transfer, work), latency, self.hidden, applying)
+            return self.compute + self.part * (self.overlapping + wait)
+        if self.split:
+            busy, transfer = self.compute + self.values / SPLITTING, self.split * transfer
+            return max(busy, transfer + latency) + TIMELY * transfer + latency
+        busy = self.compute + work
+        step = max(busy, pipelined(busy, transfer, latency))
+        return self.compute + self.part * (step - self.compute)
+
+    def late_wait(self, config: ExchangeConfig) -> float:
+        """Return the seconds that late peers add to a step.
+
+        A delay gives a late peer the time that the exchange leaves of a step. An exchange that is
+        longer than the computation leaves none, but hides a part of the lateness itself. The
+        curve between these ends is fitted to ``pace``.
+        """
+        if (late := self.late) is None:
+            return 0.0
+        undelayed = late.one_peer if config.has_one_peer else late.many_peers
+        if not config.is_delayed:
+            return undelayed
+        delayed = late.one_peer_delayed if config.has_one_peer else late.many_peers_delayed
+        load = (self.transfer_with(config) + self._latency(config)) / late.compute
+        return delayed + (undelayed - delayed) * load**2 if load < 1 else undelayed / load
+
+    def _latency(self, config: ExchangeConfig) -> float:
+        return 2 * self.latency if config.is_quantized else self.latency

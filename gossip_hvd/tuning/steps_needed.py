@@ -1,0 +1,60 @@
+"""How many steps each way of exchanging needs for the loss of all-reduce, as a multiple of its own.
+
+Each table gives the multiple by number of nodes. The studies that it names are in ``benchmarks/``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum
+from typing import NamedTuple
+
+import numpy as np
+
+ByNodes = Mapping[int, float]
+
+
+class OptimizerKind(Enum):
+    """The kinds of optimizer that lose differently much by gossip."""
+
+    SGD = "sgd"
+    """Its step is proportional to the gradient, with or without momentum."""
+    ADAPTIVE = "adaptive"
+    """It divides by the size of the gradient, as Adam does, and has no ``lr_correction``."""
+    CORRECTED = "corrected"
+    """An adaptive optimizer with ``lr_correction``."""
+
+
+class GossipSteps(NamedTuple):
+    """The multiples of gossip with backward or blocking timing, and with delayed timing."""
+
+    undelayed: ByNodes
+    delayed: ByNodes
+
+
+GOSSIP_STEPS = {
+    OptimizerKind.SGD: GossipSteps(undelayed={2: 1.0}, delayed={2: 1.0, 4: 1.1}),
+    OptimizerKind.ADAPTIVE: GossipSteps(undelayed={2: 1.0}, delayed={2: 1.0, 4: 1.1}),
+    OptimizerKind.CORRECTED: GossipSteps(undelayed={2: 1.0}, delayed={2: 1.0, 4: 1.1}),
+}
+"""Two nodes were not measured, and nothing is counted for them. On four, the higher loss of delayed
+gossip in the study ``text`` is converted into steps, by the loss that further steps gain for the
+same model in ``machines_text``."""
+
+ONE_PEER_STEPS = {2: 1.0, 16: 1.02}
+"""A further factor for ``segments="one"``, from the study ``stragglers``."""
+
+SPARSE_STEPS = {2: 1.0, 4: 1.05, 8: 1.09, 16: 1.22}
+"""Of the sparse recipe: the means over the three tasks of the ``machines_*`` studies."""
+
+
+def gossip_steps(nodes: float, optimizer: OptimizerKind, *, delayed: bool, one_peer: bool) -> float:
+    """Return the multiple of all-reduce's steps that gossip needs on so many nodes."""
+    table = GOSSIP_STEPS[optimizer]
+    steps = multiple_on(table.delayed if delayed else table.undelayed, nodes)
+    return steps * multiple_on(ONE_PEER_STEPS, nodes) if one_peer else steps
+
+
+def multiple_on(measured: ByNodes, nodes: float) -> float:
+    """Interpolate in the logarithm of the number of nodes; beyond the ends take the nearest."""
+    return float(np.interp(np.log(nodes), np.log(list(measured)), list(measured.values())))
