@@ -62,6 +62,7 @@ class Timeline:
         compute: from then until its round was due.
         waited: in that round.
         is_cpu_bound: whether cores that ranks share limit the job; see ``QUEUED``.
+        crowding: the seconds by which taking turns on these cores may delay a rank.
     """
 
     numbers: Sequence[int]
@@ -69,6 +70,7 @@ class Timeline:
     compute: Seconds
     waited: Seconds
     is_cpu_bound: bool
+    crowding: float = 0.0
 
     @classmethod
     def of(cls, nodes: Sequence[Sequence[RankSamples]]) -> Timeline | None:
@@ -95,8 +97,10 @@ class Timeline:
         needed = _seconds_on_shared_cores([rank.processor for rank in ranks], cpu)
         mean, in_queue = compute[kept].mean(), (queued[kept] * is_crowded).mean()
         is_cpu_bound = bool(needed > mean or in_queue > QUEUED * mean)
+        # The kernel reports only the main thread's waits for a core, and some kernels none.
+        crowding = max(float(in_queue), needed / 2)
         rounds = [int(number) for number in numbers[kept, 0]]
-        return cls(rounds, began[kept], compute[kept], waited[kept], is_cpu_bound)
+        return cls(rounds, began[kept], compute[kept], waited[kept], is_cpu_bound, crowding)
 
     @cached_property
     def slowness(self) -> Seconds:
@@ -143,7 +147,7 @@ class Timeline:
             return None
         floor = float(self._varying.mean() + self.slowness.max())
         barrier = float((self._varying + self.slowness).max(axis=1).mean())
-        if not _is_notable(barrier - floor, floor):
+        if not _is_notable(barrier - floor - self.crowding, floor):
             return None
         plans = [method.plan(state, number, 0) for number in self.numbers]
         patterns = plans, [_as_one_segment(plan, state) for plan in plans]

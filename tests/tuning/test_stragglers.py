@@ -108,6 +108,15 @@ def test_ranks_that_take_turns_on_two_cores_are_not_late():
     assert lateness(multiples, cpu=STEP, cores=NODES)
 
 
+def test_turns_on_two_cores_are_no_lateness_although_the_cores_have_time_to_spare():
+    """Eight ranks load data for 0.4 steps, and then need a core for 0.2, two at a time."""
+    random = np.random.default_rng(0)
+    turns = np.array([random.permutation(8) // 2 for _ in range(KEPT)])
+    multiples = 0.4 + 0.2 * (1 + turns)
+    assert lateness(multiples, cpu=0.2 * STEP, cores=2) is None
+    assert lateness(multiples, cpu=0.2 * STEP)
+
+
 @pytest.mark.parametrize(("cores", "is_late"), [(2, False), (NODES, True)])
 def test_waits_for_a_core_count_only_if_other_programs_must_have_caused_them(cores, is_late):
     ranks = [
