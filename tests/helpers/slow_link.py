@@ -8,8 +8,10 @@ from unittest import mock
 from benchmarks.delays import delays
 from gossip_hvd.engine.autotune.dry_run import DryRun
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
+from gossip_hvd.engine.autotune.tuner import Tuner
 from gossip_hvd.job import session
 from gossip_hvd.tuning.measurements import RoundTimes, StepSample
+from gossip_hvd.tuning.step_time import StepModel
 
 
 @contextmanager
@@ -19,16 +21,25 @@ def slow_link(compute: float, transfer: float):
     Create the optimizer inside.
     """
     round_ends, seconds, told = RoundTimer.round_ends, DryRun.seconds, []
+    run_round, waits = Tuner.run_round, {}
+
+    def note_options(tuner, round_):
+        waits[tuner.timer] = transfer
+        if chosen := tuner.chosen:  # Steps are as fast as predicted.
+            model = StepModel(compute, transfer, tuner.state.candidates[0].wire_dtype)
+            waits[tuner.timer] = model.step(chosen) - compute
+        return run_round(tuner, round_)
 
     def end_slowly(timer):
         round_ends(timer)
-        timer.times[-1] = RoundTimes(compute, transfer, 0.0)
+        timer.times[-1] = RoundTimes(compute, waits[timer], 0.0)
 
     def run_slowly(dry_run, clock):
         yield from seconds(dry_run, clock)
         return transfer
 
     with (
+        mock.patch.object(Tuner, "run_round", note_options),
         mock.patch.object(RoundTimer, "round_ends", end_slowly),
         mock.patch.object(DryRun, "seconds", run_slowly),
         mock.patch.object(session.current().notices, "tells", told.append),
