@@ -1,0 +1,45 @@
+"""Times a step with ResNet-50's weights, by Horovod in fp16 and by gossip_hvd; needs root.
+
+    python -m benchmarks.real_size                   # ten minutes on two idle cores; 14 GB
+    python -m benchmarks.real_size --only gigabit    # one row
+    python -m benchmarks.real_size --save            # rewrites the table in the manual
+
+Forward and backward are sleep, as on the host of a GPU. The optimizer and the exchange are real.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+
+from benchmarks.real_size.comparison import REPEATS, TABLES, run
+from benchmarks.real_size.rows import ROWS
+from benchmarks.testbed import exit_on_sigterm, refusal
+from tools.tables import outdated
+
+
+def main() -> str | None:
+    """Measure and print the tables; return why that is not possible."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.real_size",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--only", nargs="+", choices=ROWS, default=[*ROWS])
+    parser.add_argument("--repeats", type=int, default=REPEATS)
+    parser.add_argument("--width", type=int, default=64, help="a smaller model, for a trial")
+    parser.add_argument("--save", action="store_true", help="store in benchmarks/results")
+    given = parser.parse_args()
+    if reason := refusal():
+        return f"real_size: {reason}"
+    if given.save and ({*given.only}, given.width) != ({*ROWS}, 64):
+        return "real_size: --save needs all rows, and the whole model."
+    print(run(save=given.save, names=given.only, repeats=given.repeats, width=given.width))
+    for page, text in outdated(TABLES).items() if given.save else ():
+        page.write_text(text, encoding="utf-8")
+    return None
+
+
+if __name__ == "__main__":
+    exit_on_sigterm()
+    sys.exit(main())
