@@ -129,8 +129,41 @@ class Device(ABC):
         """Compute ``Σⱼ wⱼ (rⱼ − sent)`` beside the program; the result is it and its peak."""
 
     @abstractmethod
-    def add(self, slot: str, chunks: Chunks, change: Any) -> Event:
-        """Add a complete ``difference`` to x, and compute the peak of x."""
+    def add(self, slot: str, chunks: Chunks, change: Any, row: int = 1) -> Event:
+        """Add a complete change to x, and compute the peak of x; see ``read_rows`` for ``row``."""
+
+    @abstractmethod
+    def quantizer(self, relative: Any, dtype: str) -> Any:
+        """Return a relative codec for the GPU; None if that would not give the host's results.
+
+        Its method ``batch(key, rows)`` returns an ``engine.device_coder.BatchCodec``.
+        """
+
+    @abstractmethod
+    def read_rows(
+        self,
+        slot: str,
+        chunks: Chunks,
+        row: int,
+        work: Callable[[Any], Any],
+        *,
+        early: Callable[[], Any] | None,
+        late: bool,
+    ) -> Event:
+        """Call ``work`` with a copy of x in which zeros fill each chunk to a multiple of ``row``.
+
+        Args:
+            slot: of x.
+            chunks: of x.
+            row: a number of values.
+            work: its result is the event's.
+            early: as in ``fetch_early``, computes the values in place of x; or None.
+            late: as in ``fetch``.
+        """
+
+    @abstractmethod
+    def aside(self, work: Callable[[], Any]) -> Event:
+        """Queue work beside the program's; it may use the results of complete events."""
 
     @abstractmethod
     def spare_bytes(self, held: int) -> int:

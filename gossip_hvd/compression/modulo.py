@@ -206,7 +206,7 @@ class _NumPy:
             steps = heads["step"][batch, None]
             points = _points(part, steps, offset)
             heads["hash"][batch] = _hash(points, steps)
-            packed = _packed(_low(points), bits)
+            packed = pack(_low(points), bits)
             residues[place.start * bits // 8 :][: packed.size] = packed.ravel()
             np.copyto(part, _values(points, steps, offset), where=np.isfinite(steps))
 
@@ -227,7 +227,7 @@ class _NumPy:
             steps = heads["step"][batch, None]
             points = _points(part, steps, offset)
             packed = residues[place.start * bits // 8 : place.stop * bits // 8]
-            apart = _unpacked(packed.reshape(len(part), -1), bits) - _low(points)
+            apart = unpack(packed.reshape(len(part), -1), bits) - _low(points)
             # Of all numbers of this class the one nearest to zero: the highest bit is a sign.
             nearest = (apart << unused).view(np.int8) >> unused
             points.view(np.int32)[...] += nearest
@@ -290,7 +290,7 @@ def _low(points: Array) -> Bytes:
     return points.view(np.uint32).astype(np.uint8)
 
 
-def _packed(low: Bytes, bits: int) -> Bytes:
+def pack(low: Bytes, bits: int) -> Bytes:
     """The lowest bits of each row's bytes; its last half or quarter fills the free bits."""
     if bits == 8:
         return low
@@ -302,8 +302,8 @@ def _packed(low: Bytes, bits: int) -> Bytes:
     return np.concatenate(parts, axis=1)
 
 
-def _unpacked(packed: Bytes, bits: int) -> Bytes:
-    """The inverse of ``_packed``; the bits above the lowest have any value."""
+def unpack(packed: Bytes, bits: int) -> Bytes:
+    """The inverse of ``pack``; the bits above the lowest have any value."""
     if bits == 8:
         return packed
     if bits == 4:

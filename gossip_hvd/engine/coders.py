@@ -139,8 +139,12 @@ class Coder:
         """
 
     def finish(self, state: ChunkState) -> None:
-        """Complete the chunk's copy and its message."""
+        """Complete the chunk's message, and its copy unless a GPU keeps that."""
         state.fetched()
+
+    def complete_copy(self, state: ChunkState) -> None:
+        """Complete the chunk's message, and its copy on the host."""
+        self.finish(state)
 
     def detach(self, state: ChunkState, sends: Sequence[Message]) -> None:
         """Give a chunk's unfinished sends a copy of their message, which no round will change."""
@@ -384,7 +388,7 @@ class RelativeCoder(EncodingCoder):
     def message(self, state: ChunkState, peer: int, tag: int, data: Bytes) -> Message:
         """The chunk's copy is kept until ``peer`` has answered."""
         state.pending += 1
-        bits = np.empty(-(-_rows(state).count // 8), np.uint8)
+        bits = np.empty(-(-rows_in(state).count // 8), np.uint8)
         self._exchange.receive_direct(
             Answer(peer, *self._about("answer", state, bits), state=state)
         )
@@ -399,7 +403,8 @@ class RelativeCoder(EncodingCoder):
         """See ``Coder``."""
         state, peer = message.state, message.peer
         if isinstance(message, Answer):
-            self._send_again(state, peer, message.data)
+            unread = np.unpackbits(message.data, count=rows_in(state).count).view(np.bool_)
+            self._answered(state, peer, unread)
             state.pending -= 1
             return False
         if what == "reported send":
@@ -414,7 +419,7 @@ class RelativeCoder(EncodingCoder):
         """See ``Coder``."""
         if state in self._found:
             return
-        rows, mine, codec = _rows(state), self._own(state), self._codec(state)
+        rows, mine, codec = rows_in(state), self._own(state), self._codec(state)
         found, dtype = self._found.setdefault(state, []), state.format.place.dtype
         assert state.outgoing is not None
         _, own = state.format.parts(state.outgoing)
@@ -453,7 +458,7 @@ class RelativeCoder(EncodingCoder):
     def mixed(self, state: ChunkState, now: Array | None) -> None:
         """Keep a second moment above its rounding, and learn how far apart the nodes are."""
         if now is not None and (steps := self._steps.pop(state, None)) is not None:
-            raise_to(now, steps, _rows(state))
+            raise_to(now, steps, rows_in(state))
             state.renewed = False
         if found := self._found.pop(state):
             self._distances.learn(state.slot, state.format.place, found, self._codec(state).margin)
@@ -472,7 +477,7 @@ class RelativeCoder(EncodingCoder):
         """Return how far each row of a message is from this rank's; keep what that decodes."""
         self.finish(state)
         codec, room = self._codec(state), state.room
-        distances = self._measured[state, peer] = np.empty(_rows(state).count, np.float32)
+        distances = self._measured[state, peer] = np.empty(rows_in(state).count, np.float32)
         if state.fused:
             codec.measure(data, self._side(state, distances))
         elif room is not None and len(state.sources) == 1 and room.dtype == np.float32:
@@ -483,8 +488,11 @@ class RelativeCoder(EncodingCoder):
         return distances
 
     def _try(self, state: ChunkState, peer: int, data: Bytes) -> bool:
+        """Handle a message that has arrived; True if all its rows could be read."""
+        return self._respond(state, peer, np.isinf(self._measure(state, peer, data)))
+
+    def _respond(self, state: ChunkState, peer: int, unread: Array) -> bool:
         """Answer which rows cannot be decoded, and await them; True if there are none."""
-        unread = np.isinf(self._measure(state, peer, data))
         if self._outbox.sharded and not self._outbox.applying and unread.all():
             # In the first round this is every chunk: until they are applied it takes another shard.
             self._unanswered.append((state, peer, unread))
@@ -499,23 +507,24 @@ class RelativeCoder(EncodingCoder):
 
     def _answer(self, state: ChunkState, peer: int, unread: Array) -> None:
         if unread.any():
-            count = int(_rows(state).sizes @ unread)
+            count = int(rows_in(state).sizes @ unread)
             about = self._about("again", state, np.empty(4 * count, np.uint8))
             self._exchange.receive_direct(Again(peer, *about, state=state, unread=unread))
         self._exchange.send_direct(
             Message(peer, *self._about("answer", state, np.packbits(unread)))
         )
 
-    def _send_again(self, state: ChunkState, peer: int, bits: Bytes) -> None:
-        """Send the rows in full whose bits are 1."""
-        unread = np.unpackbits(bits, count=_rows(state).count).view(np.bool_)
+    def _answered(self, state: ChunkState, peer: int, unread: Array) -> None:
+        """Handle a peer's answer, which says for each row whether it needs it in full."""
         if unread.any():
-            self._outbox.record("fallback", *self._turn, state.key[1], peer)
-            values = self._own(state)[_rows(state).values_of(unread)]
-            about = self._about("again", state, values.view(np.uint8))
-            state.pending += 1  # All rows are sent from where they lie.
-            again = Again(peer, *about, state=state, unread=unread)
-            self._exchange.send_direct(again, reported=True)
+            values = self._own(state)[rows_in(state).values_of(unread)]
+            self._send_again(state, peer, unread, values)
+
+    def _send_again(self, state: ChunkState, peer: int, unread: Array, values: Array) -> None:
+        self._outbox.record("fallback", *self._turn, state.key[1], peer)
+        about = self._about("again", state, values.view(np.uint8))
+        state.pending += 1  # All rows are sent from where they lie.
+        self._exchange.send_direct(Again(peer, *about, state=state, unread=unread), reported=True)
 
     def _side(self, state: ChunkState, distances: Array, out: Array | None = None) -> Side:
         if (key := self._keys.get(state.slot)) is None:
@@ -529,7 +538,8 @@ class RelativeCoder(EncodingCoder):
         return tag_of(kind, *self._turn, index, SHARED_SLOTS.index(slot)), data, index
 
 
-def _rows(state: ChunkState) -> Rows:
+def rows_in(state: ChunkState) -> Rows:
+    """Return the rows of a chunk with a relative codec."""
     assert state.format.rows is not None
     return state.format.rows
 

@@ -3,7 +3,11 @@
     blocking   fetch x ─► send, receive r ─► mix                    all inside the step
     backward   fetch ŷ ─► send, receive r                           during backward; mix in the step
     delayed    fetch a snapshot ─► send, receive r ─► difference    during the next step; add in it
+    quantized  encode ─► send, receive ─► decode ─► difference      the same times; add in the step
     sparse     select, encode ─► send, receive ─► decode, apply     only messages leave the GPU
+
+Only messages leave the GPU in a quantized round too (``device_coder.py``), if it has room for the
+values that it must keep. Otherwise the host quantizes, with the same results.
 
 Nothing here waits for the GPU: the stage polls its events. All other arithmetic is that of
 ``ChunkApplier``, on a copy of one chunk.
@@ -25,10 +29,12 @@ from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.buffer.turns import BLOCK
+from gossip_hvd.compression.rows import ROW
 from gossip_hvd.engine.applying import ChunkApplier, finite, policy_of, refusal, too_large
 from gossip_hvd.engine.backward import DeviceSource
 from gossip_hvd.engine.chunks import ChunkState, Key, Kind
 from gossip_hvd.engine.coders import DIVERGED, Coder, Outbox, SparseCoder, diverged
+from gossip_hvd.engine.device_coder import DeviceCoder, QuantizedBatch
 from gossip_hvd.methods.contract import Method, Slots
 from gossip_hvd.methods.plan import DELAYED, VARIANCE, Stage
 from gossip_hvd.profiling import MIX, in_range
@@ -56,7 +62,7 @@ class DeviceStage(ChunkApplier):
         self,
         outbox: Outbox,
         stage: Stage,
-        coders: Mapping[Kind, Coder],
+        coders: dict[Kind, Coder],
         notes: Mapping[int, Array],
         states: Sequence[ChunkState],
     ) -> None:
@@ -68,9 +74,37 @@ class DeviceStage(ChunkApplier):
         self._linear = linear and len(spec.plan.stages) == 1
         self._order = {state: i for i, state in enumerate(states)}
         self._batches = [*_batches([*filter(self._applies, states)])]
-        self._prepared, self._complete = Collector(self._batches), Collector(self._batches)
+        self._quantized = self._quantized_on_device()
+        self._coder = DeviceCoder(outbox)
+        if self._quantized:
+            coders["relative"] = self._coder
+        others = [batch for batch in self._batches if batch[0] not in self._quantized]
+        self._prepared, self._complete = Collector(others), Collector(others)
         self._due: deque[Batch] = deque()
         self._differences: dict[Key, Event] = {}
+
+    def _quantized_on_device(self) -> set[ChunkState]:
+        """Return the chunks that the GPU can quantize; none unless it has room for all."""
+        batches = [batch for batch in self._batches if batch[0].format.kind == "relative"]
+        copies = sum((1 + len(s.sources)) * s.format.seen for batch in batches for s in batch)
+        flights = len(self._spec.ctx.buffers)
+        if not (batches and self._values.reserve_on_device(flights * copies)):
+            return set()
+        return {
+            state
+            for batch in batches
+            if self._device.quantizer(batch[0].format.codec, batch[0].format.place.dtype)
+            for state in batch
+        }
+
+    @property
+    def busy(self) -> bool:
+        """Whether messages wait for the GPU, other than those that it is fetching."""
+        return self._coder.busy
+
+    def decoded(self) -> Iterator[ChunkState]:
+        """Yield a chunk for each of its messages that the GPU has read since the last call."""
+        return self._coder.poll()
 
     # Sending -----------------------------------------------------------------------------------
 
@@ -110,12 +144,17 @@ class DeviceStage(ChunkApplier):
             copy, self.messages[state.key] = form.parts(outgoing)
             if self._spec.late or form.rounded:
                 state.copy, state.outgoing = copy, outgoing
-            self._coders[form.kind].take(state, copy, self.messages[state.key])
             copies.append(copy)
-        if source is None:
+        messages = [self.messages[state.key] for state in batch]
+        early = None if source is None else partial(source.packed, places)
+        if first in self._quantized:
+            return self._coder.encode(batch, messages, early)
+        for state, copy, message in zip(batch, copies, messages, strict=True):
+            self._coders[state.format.kind].take(state, copy, message)
+        if early is None:
             event = self._device.fetch(first.slot, places, copies, late=self._outbox.late)
         else:
-            event = self._device.fetch_early(partial(source.packed, places), copies)
+            event = self._device.fetch_early(early, copies)
         return event.then(partial(self._require_range, batch, copies))
 
     def _require_range(self, batch: Batch, copies: Sequence[Array], peak: Any) -> None:
@@ -127,7 +166,9 @@ class DeviceStage(ChunkApplier):
 
     def prepare(self, chunk: ChunkState) -> None:
         """Begin to compute the change of a chunk whose messages are complete."""
-        if chunk not in self._prepared:
+        if quantized := self._coder.batch_of(chunk):
+            self._coder.prepare(quantized, chunk)
+        elif chunk not in self._prepared:
             super().prepare(chunk)
         elif chunk.room is not None:
             self._read(chunk)
@@ -144,6 +185,11 @@ class DeviceStage(ChunkApplier):
 
     def takes(self, chunk: ChunkState) -> bool:
         """Take a chunk whose messages are complete, unless the host has to apply it."""
+        if quantized := self._coder.batch_of(chunk):
+            self._coder.prepare(quantized, chunk)
+            quantized.untaken.remove(chunk)
+            self._due.extend(() if quantized.untaken else [quantized.states])
+            return True
         if taken := chunk in self._complete:
             self._due.extend(filter(None, [self._complete.add(chunk)]))
         return taken
@@ -164,6 +210,8 @@ class DeviceStage(ChunkApplier):
     def _apply_batch(self, batch: Batch) -> bool:
         """Return False if it has to be tried again, since the GPU still reads the buffers."""
         first, spec = batch[0], self._spec
+        if quantized := self._coder.batch_of(first):
+            return self._apply_quantized(quantized)
         if spec.ignored:
             return True
         if self._stage.sparse:
@@ -188,6 +236,27 @@ class DeviceStage(ChunkApplier):
         event.then(partial(self._require_finite, batch))
         for chunk in batch:
             self._coders[chunk.format.kind].mixed(chunk, None)
+        return True
+
+    def _apply_quantized(self, quantized: QuantizedBatch) -> bool:
+        """Add a batch's change; return False if the GPU has yet to compute it."""
+        batch, slot = quantized.states, quantized.states[0].slot
+        if not cast(Event, quantized.difference).done():
+            return False
+        if not self._spec.ignored:
+            # A value that is not finite has come in full, and must not reach the next round.
+            rows = (values for chunk in batch for _, values in chunk.received)
+            self._require_finite(batch, 0.0 if all(map(finite, rows)) else math.inf)
+            if self._deferred:
+                self._coder.copy_changes(quantized)
+                for chunk in batch:
+                    self.apply(chunk)
+            else:
+                event = self._device.add(slot, quantized.pieces, quantized.codec.take_change(), ROW)
+                event.then(partial(self._require_finite, batch))
+                for chunk in batch:
+                    self._coder.mixed(chunk, None)
+        self._coder.applied(quantized)
         return True
 
     def _start_difference(self, batch: Batch) -> Event:

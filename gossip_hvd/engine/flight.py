@@ -283,7 +283,9 @@ class Flight:
             self.state = self.state.to(FlightState.IN_TRANSIT)
         if self.state is FlightState.IN_TRANSIT:
             gathered = self._gather is None or self._gather.done
-            if gathered and all(stage.exchange.done and not stage.fetching for stage in stages):
+            if gathered and all(
+                stage.exchange.done and not stage.awaits_device for stage in stages
+            ):
                 self.state = self.state.to(FlightState.ARRIVED)
         all_begun = len(stages) == len(self.spec.plan.stages)
         if self.state is FlightState.APPLYING and all_begun and all(stage.done for stage in stages):
@@ -299,7 +301,9 @@ class Flight:
         """Whether nothing will happen until backward makes more chunks ready."""
         waits = self._rules.starts_in_backward and self._gather is None
         waits = waits and not (self.ready and self.ready.fields)
-        return waits and all(stage.exchange.idle and not stage.fetching for stage in self.stages)
+        return waits and all(
+            stage.exchange.idle and not stage.awaits_device for stage in self.stages
+        )
 
     @property
     def poll_interval(self) -> float:
@@ -312,7 +316,7 @@ class Flight:
         if not (self._rules.sends_prediction and wire.fragment):
             return 0.0
         # Fragments need no handshake, and a window of requests lasts for several round trips.
-        has_more_to_send = self.stages[0].fetching or (self.ready and self.ready.fields)
+        has_more_to_send = self.stages[0].awaits_device or (self.ready and self.ready.fields)
         return 0.0 if has_more_to_send else wire.round_trip / 2
 
     @property
@@ -348,7 +352,7 @@ class Flight:
             *(current.exchange.outstanding() if current else ()),
             *(self._gather.outstanding() if self._gather and not current else ()),
         ]
-        if not waiting and any(stage.fetching for stage in self.stages):
+        if not waiting and any(stage.awaits_device for stage in self.stages):
             return Facts(f"{spec.where}: waits for its GPU", round=spec.plan.number)
         if not waiting:
             return Facts(f"{spec.where}: nothing outstanding", round=spec.plan.number)

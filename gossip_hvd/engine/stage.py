@@ -150,7 +150,14 @@ class StageRun:
         """Whether all chunks are mixed, and sent or left to another thread."""
         if self.detached:
             return True
-        return self._outbox.applying and self.exchange.done and not (self.open or self.fetching)
+        return (
+            self._outbox.applying and self.exchange.done and not (self.open or self.awaits_device)
+        )
+
+    @property
+    def awaits_device(self) -> bool:
+        """Whether messages wait for a GPU's work, which only ``poll`` finds complete."""
+        return bool(self.fetching or (self._device and self._device.busy))
 
     def request(self, indices: Iterable[int]) -> None:
         """Tell peers that they may send these chunks."""
@@ -201,16 +208,21 @@ class StageRun:
                 state.missing, state.pending = state.missing - 1, state.pending - 1
             yield from self._request_and_send(batch)
         for what, message in self.exchange.poll():
-            for state in self._count_completed(what, message):
-                state.missing -= 1
-                if state.missing:
-                    continue
-                if self._outbox.applying:
-                    yield from self._apply_chunk(state)
-                else:
-                    self._applier.prepare(state)
+            yield from self._count_arrivals(self._count_completed(what, message))
         if self._device:
+            yield from self._count_arrivals(self._device.decoded())
             yield from self._applied_by_device()
+
+    def _count_arrivals(self, states: Iterable[ChunkState]) -> Final:
+        """Count one message for each of these chunks, and go on with those that have all."""
+        for state in states:
+            state.missing -= 1
+            if state.missing:
+                continue
+            if self._outbox.applying:
+                yield from self._apply_chunk(state)
+            else:
+                self._applier.prepare(state)
 
     def detach_from_late_peers(self) -> Final:
         """Copy the messages of chunks that wait for late receivers only, and mix these chunks.
@@ -225,7 +237,7 @@ class StageRun:
                 by_chunk.setdefault(message.state, []).append((what, message))
         for state, transfers in by_chunk.items():
             yield from self._detach_chunk(state, transfers)
-        needs_peers = self.open or self.fetching or self._missing_notes
+        needs_peers = self.open or self.awaits_device or self._missing_notes
         if not needs_peers and all(state.detached or not state.pending for state in self.states):
             self.detached = True
             self.exchange.detach()
@@ -262,7 +274,7 @@ class StageRun:
     def sent_snapshot(self) -> SentSnapshot:
         """The snapshot that a delayed stage has sent."""
         for state in self.states:
-            self._coders[state.format.kind].finish(state)
+            self._coders[state.format.kind].complete_copy(state)
         return SentSnapshot.of(self._spec.note, self.states)
 
     def resend(self, snapshot: SentSnapshot) -> None:

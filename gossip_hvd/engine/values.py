@@ -79,6 +79,7 @@ class Values:
         self._replicas = MethodArrays(layout.nbytes, self.device)
         self._steps = 0
         self._bytes_placed = 0  # on the GPU, before the last step
+        self._bytes_in_rounds = 0  # that the last round has asked to keep there, if it could
         self.rates: float | Sequence[float] | None = None
 
     @property
@@ -123,7 +124,13 @@ class Values:
         """See ``Device.spare_bytes``. The first backward pass has no state of the optimizer yet."""
         if self.device is None or self._steps < 2:
             return 0
-        return self.device.spare_bytes(self._bytes_placed)
+        return self.device.spare_bytes(self._bytes_placed + self._bytes_in_rounds)
+
+    def reserve_on_device(self, nbytes: int) -> bool:
+        """Return whether rounds may keep so many bytes on the GPU, beside the method's arrays."""
+        has_room = self._bytes_placed + nbytes <= self._spare_bytes()
+        self._bytes_in_rounds = nbytes * has_room
+        return has_room
 
     @property
     def deferred(self) -> Deferred | None:

@@ -17,7 +17,7 @@ from gossip_hvd.transport.mpi.implementations import MPIRUN
 from gpu import settings
 from gpu.table import Table
 
-PARTS = ("attach", "times", "values", "nodes", "compiler", "skips", "settings")
+PARTS = ("attach", "times", "values", "nodes", "compiler", "skips", "quantization", "settings")
 
 LIMIT = 560 * float(os.environ.get("GOSSIP_TESTS_SLOWER", "1"))
 """Seconds for all jobs together."""
@@ -36,7 +36,7 @@ def jobs(ranks: int) -> list[tuple[str, list[str], tuple[str, ...]]]:
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node"]
     mpirun = ["mpirun", "--bind-to", "none", "-np", f"{ranks}", sys.executable]
     return [
-        ("torchrun", [*torchrun, "2"], ("attach", "times")),
+        ("torchrun", [*torchrun, "2"], ("attach", "times", "quantization")),
         ("torchrun", [*torchrun, f"{ranks}"], ("nodes",) * (ranks > 2)),
         ("Horovod", mpirun, ("values", "nodes", "compiler") * bool(find_spec("horovod"))),
         ("torchrun", [*torchrun, "2"], ("skips",)),  # last, since its failure is a deadlock

@@ -4,11 +4,13 @@
 
 NODE_SIZE is 0 for machines that meet by address. After OPTION, "+bf16" gives the weights that
 dtype. With "+skip" node 0 skips its third step, and all ranks all-reduce their loss in every step.
+"+backward" sets that timing. "+resnet50" and "+bert" take the tensors of ResNet-50 and BERT-large
+in place of GPT-2, with noise as gradients.
 
 GPT-2 is made SHRINK² times smaller, and with it every limit in bytes. So it has about as many
 tensors, chunks and batches as the real one, which SHRINK = 1 counts. The limits are TIMES times
 smaller again, as for a model that is so much larger. Each rank prints what its fourth step has
-needed; the occasional checks of the script are off.
+needed, or in 8 bits or fewer its eighth; the occasional checks of the script are off.
 
     kernels      operations of PyTorch that are neither views nor allocations, copies included
     waits        calls that block the host until the GPU has caught up; a poll is none
@@ -42,6 +44,7 @@ from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.reduction import reduction
 from gossip_hvd.transport.exchange import Exchange
 from gpu.gpt2 import Gpt2
+from gpu.shapes import SHAPES, Noisy
 from gpu.stand_in import LazyStream, a_card
 from gpu.values import OPTIONS
 
@@ -164,12 +167,14 @@ def await_flights(gossip):
 
 def measure(shrink, node_size, times, option):
     torch.manual_seed(0)
-    option, _, variant = option.partition("+")
-    dtype = torch.bfloat16 if variant == "bf16" else torch.float32
-    net = Gpt2(shrink, 1 if variant == "skip" else 12).to(dtype)
+    option, *variants = option.split("+")
+    dtype = torch.bfloat16 if "bf16" in variants else torch.float32
+    skips, steps = "skip" in variants, 8 if option.startswith("int") else 4
+    shapes = [SHAPES[name](shrink) for name in variants if name in SHAPES]
+    net = (Noisy(*shapes) if shapes else Gpt2(shrink, 1 if skips else 12)).to(dtype)
     model = torch.nn.parallel.DistributedDataParallel(net)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, foreach=True)
-    how = OPTIONS[option]
+    how = OPTIONS[option] | ({"timing": "backward"} if "backward" in variants else {})
     if "recipe" not in how and shrink > 1:
         how = {**how, "chunk_bytes": (1 << 22) // shrink**2 // times}
     with a_card():
@@ -178,10 +183,10 @@ def measure(shrink, node_size, times, option):
     with ExitStack() as stack:
         for patch in patches(gossip.engine.ctx.siblings):
             stack.enter_context(patch)
-        for step in range(4):
+        for step in range(steps):
             optimizer.zero_grad()
             loss = model(torch.randint(8, (1, 3), generator=data))
-            if step == 3:
+            if step == steps - 1:
                 # The last round's thread is done, so none of its work counts for this step.
                 await_flights(gossip)
                 with modes():  # The first sample copies its indices to the GPU.
@@ -192,9 +197,9 @@ def measure(shrink, node_size, times, option):
             with modes() if counting_now.is_set() else nullcontext():
                 # Within ``loss.backward()`` PyTorch would turn ``Copies`` off.
                 ENGINE.run_backward((loss,), (torch.ones_like(loss),), False, False, (), True, True)
-                if (variant, step, gossip.engine.ctx.node) != ("skip", 2, 0):
+                if (skips, step, gossip.engine.ctx.node) != (True, 2, 0):
                     optimizer.step()
-            if variant == "skip":
+            if skips:
                 dist.all_reduce(loss.detach())
         await_flights(gossip)
         counting_now.clear()

@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 
 from gossip_hvd.torch import ddp
-from gpu import times, values
+from gpu import quantization, times, values
 from gpu.table import Table
 
 GPUS = torch.cuda.device_count() * torch.cuda.is_available()
@@ -36,6 +36,8 @@ def under_torchrun(parts: Sequence[str], out: Path) -> None:
         values.compare(table, f"attach, {backend}", values.SKIPS, api)
     if "times" in parts:
         times.measure(table, out, api)
+    if "quantization" in parts:
+        quantization.check(table, out, api)
     ddp.shutdown()
     dist.destroy_process_group()
 

@@ -22,20 +22,23 @@ pytestmark = [
 SHRINK = 16
 BUDGETED = ("sparse", "default", "accurate")
 CASES = [
-    *(f"1:1:{option}" for option in (*OPTIONS, "sparse+skip")),
+    *(f"1:1:{option}" for option in (*OPTIONS, "sparse+skip", "int4+backward")),
     *(f"1:8:{option}" for option in BUDGETED),
     *(f"2:1:{option}" for option in (*BUDGETED, "sparse+bf16", "sparse+skip", "default+skip")),
     "3:1:sparse",  # Unequal nodes weigh every gradient.
 ]
 PROGRAM = ROOT / "tests" / "gpu" / "counts.py"
 
-COPIED = {"default": (1, 2), "accurate": (1, 1), "int8": (1, 2), "int4": (1, 2)}
+COPIED = {"default": (1, 2), "accurate": (1, 1)}
 """Shards that go to the host, and that come back."""
+
+QUANTIZED = {"int8": 2.3, "int4": 1.3}
+"""Bytes for each weight in both directions together, with the rows that are sent again."""
 
 
 def test_the_budgets_of_a_step() -> None:
     environ = {"GLOO_SOCKET_IFNAME": "lo"}
-    done = launch(PROGRAM, 4, f"{SHRINK}", *CASES, launcher="torchrun", limit=100, environ=environ)
+    done = launch(PROGRAM, 4, f"{SHRINK}", *CASES, launcher="torchrun", limit=150, environ=environ)
     assert done.code == 0, done.text
     check_cases(CASES, done.out, 4)
 
@@ -81,8 +84,11 @@ def check_copies(rank: Counter, option: str, shard: float) -> None:
         assert 0 < rank["down"] <= 3 * sample + 0.02 * shard, rank
         assert 0 < rank["up"] <= 0.1 * shard, rank
         return
+    if option in QUANTIZED:
+        assert 0 < rank["down"] + rank["up"] - sample <= QUANTIZED[option] * shard / 4, rank
+        return
     down, up = (1.01 * shards * shard for shards in COPIED[option])
-    assert 0 < rank["down"] <= down + 2 * sample * option.startswith("int"), rank
+    assert 0 < rank["down"] <= down, rank
     assert 0 < rank["up"] <= up, rank
 
 

@@ -2,7 +2,7 @@
 
 All that changes a tensor, or reads it while the program goes on, is queued on the program's own
 stream, so no kernel of the program can overtake it. The side stream copies snapshots to the host,
-and computes predictions, the changes of delayed rounds and the rounds of skipped steps.
+and computes predictions, quantization, the changes of late rounds and the rounds of skipped steps.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -22,6 +22,7 @@ from gossip_hvd.buffer.device import Chunks, Device, Event, Terms, batches, join
 from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of, name_of
+from gossip_hvd.compression.modulo import Modulo
 from gossip_hvd.compression.sparse import TopK
 from gossip_hvd.engine.device_stage import runs_on_device
 from gossip_hvd.job import session
@@ -29,6 +30,8 @@ from gossip_hvd.methods import Method
 from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.cuda import Streams
+from gossip_hvd.torch.core.device.modulo import Quantizer, Upload
+from gossip_hvd.torch.core.device.modulo_check import checked_quantizer
 from gossip_hvd.torch.core.device.tensor_memory import History, Part, TorchMemory, flat, whole
 from gossip_hvd.torch.core.device.top_k import DeviceTopK
 from gossip_hvd.torch.core.operations import compat
@@ -114,6 +117,7 @@ class DeviceMemory(TorchMemory, Device):
         self.can_broadcast = node is not None and supports_device(self._device)
         self._unsaved: list[Event] = []
         self._reduced_versions: list[int] | None = None
+        self._quantizers: dict[tuple[Modulo, str], Quantizer | None] = {}
         self._last_peak = 0
         self._peak_of_program = 0
         self._pinned: weakref.WeakValueDictionary[int, Bytes] = weakref.WeakValueDictionary()
@@ -165,12 +169,45 @@ class DeviceMemory(TorchMemory, Device):
 
     def fetch(self, slot: str, chunks: Chunks, outs: Sequence[Array], *, late: bool) -> Event:
         """See ``Device.fetch``."""
-        values = self._slot(slot, chunks)
+        return self._read(self._slot(slot, chunks), partial(self._download, outs=outs), late=late)
+
+    def _read(self, values: Scattered, work: Callable[[torch.Tensor], Any], *, late: bool) -> Event:
+        """Queue work on a flat copy; if ``late``, the program waits only for that copy."""
         if not late or _in_background():
-            return self._queue(lambda: self._download(values.pack(), outs))
+            return self._queue(lambda: work(values.pack()))
         snapshot = self._queue(lambda: self.streams.share(values.pack()))
         self.streams.follow()
-        return self.streams.aside(lambda: self._download(snapshot.take(), outs))
+        return self.streams.aside(lambda: work(snapshot.take()))
+
+    def quantizer(self, relative: Any, dtype: str) -> Quantizer | None:
+        """See ``Device.quantizer``."""
+        if not isinstance(relative, Modulo) or dtype == "float64":
+            return None
+        if (key := (relative, dtype)) not in self._quantizers:
+            upload = weakref.WeakMethod(self._upload)  # A cycle would keep the model alive.
+            self._quantizers[key] = checked_quantizer(
+                *key, lambda arrays: cast(Upload, upload())(arrays), self.aside
+            )
+        return self._quantizers[key]
+
+    def read_rows(
+        self,
+        slot: str,
+        chunks: Chunks,
+        row: int,
+        work: Callable[[Any], Any],
+        *,
+        early: Callable[[], Any] | None,
+        late: bool,
+    ) -> Event:
+        """See ``Device.read_rows``."""
+        if early is None:
+            return self._read(self._slot(slot, chunks, row), work, late=late)
+        return self.aside(lambda: work(_in_rows(early(), [*map(size_of, chunks)], row)))
+
+    def aside(self, work: Callable[[], Any]) -> Event:
+        """See ``Device.aside``."""
+        return self.streams.aside(work)
 
     def fetch_early(self, values: Callable[[], Any], outs: Sequence[Array]) -> Event:
         """See ``Device.fetch_early``."""
@@ -212,9 +249,9 @@ class DeviceMemory(TorchMemory, Device):
 
         return self.streams.aside(work)
 
-    def add(self, slot: str, chunks: Chunks, change: torch.Tensor) -> Event:
+    def add(self, slot: str, chunks: Chunks, change: torch.Tensor, row: int = 1) -> Event:
         """See ``Device.add``."""
-        return self._update(slot, chunks, lambda x: x.add_(self.streams.share(change)))
+        return self._update(slot, chunks, lambda x: x.add_(self.streams.share(change)), row)
 
     def spare_bytes(self, held: int) -> int:
         """See ``Device.spare_bytes``: half of what the program's peak and ``RESERVE`` leave free.
@@ -347,10 +384,14 @@ class DeviceMemory(TorchMemory, Device):
         return event
 
     def _update(
-        self, slot: str, chunks: Chunks, compute: Callable[[torch.Tensor], torch.Tensor]
+        self,
+        slot: str,
+        chunks: Chunks,
+        compute: Callable[[torch.Tensor], torch.Tensor],
+        row: int = 1,
     ) -> Event:
         """Queue ``x ← compute(x)``; the result is the peak of x."""
-        values = self._slot(slot, chunks)
+        values = self._slot(slot, chunks, row)
 
         def work() -> torch.Tensor:
             values.unpack(x := compute(values.pack()))
@@ -416,26 +457,31 @@ class DeviceMemory(TorchMemory, Device):
 
     # Where the tensors are -------------------------------------------------------------------
 
-    def scattered(self, chunks: Chunks, find: Callable[[int], torch.Tensor | None]) -> Scattered:
-        """Return the parts of a batch; ``find`` gives the tensor of a field, or None for zeros."""
+    def scattered(
+        self, chunks: Chunks, find: Callable[[int], torch.Tensor | None], row: int = 1
+    ) -> Scattered:
+        """Return the parts of a batch, each of whose chunks is filled to a multiple of ``row``.
+
+        ``find`` gives the tensor of a field, or None for zeros.
+        """
         dtype, offsets = getattr(torch, chunks[0].dtype), self.layout.offsets
         size, parts, before = compat.itemsize(dtype), [], 0
-        for chunk in joined(chunks):
+        for chunk in joined(chunks) if row == 1 else chunks:
             for i, a, b in self.layout.pieces(chunk.start, chunk.stop):
                 if (tensor := find(i)) is not None:
                     part = flat(tensor.data).view(dtype)
                     part = part[(a - offsets[i]) // size : (b - offsets[i]) // size]
                     parts.append(((before + a - chunk.start) // size, part))
-            before += chunk.nbytes
+            before += chunk.nbytes + -chunk.nbytes % (row * size)
         return Scattered(parts, before // size, dtype, self._device)
 
-    def _slot(self, slot: str, chunks: Chunks) -> Scattered:
+    def _slot(self, slot: str, chunks: Chunks, row: int = 1) -> Scattered:
         def find(i: int) -> torch.Tensor | None:
             tensor = self._staged[slot].get(i, self._tensor(slot, self._parameters[i]))
             # Only a slot that was loaded in an earlier step, and is not used now, may lack one.
             return tensor if tensor is not None and self.fits(i, tensor) else None
 
-        return self.scattered(chunks, find)
+        return self.scattered(chunks, find, row)
 
     def _hold(self, slot: str, i: int, tensor: torch.Tensor) -> None:
         """Keep nothing."""
@@ -451,6 +497,15 @@ def _cut(start: int, stop: int, data: Bytes) -> Iterator[tuple[Chunk, Bytes]]:
     for first in range(start, stop, device.BATCH):
         last = min(first + device.BATCH, stop)
         yield Chunk(-1, -1, first, last, "uint8"), data[first - start : last - start]
+
+
+def _in_rows(values: torch.Tensor, sizes: list[int], row: int) -> torch.Tensor:
+    """Return a flat tensor whose parts of these sizes are filled to a multiple of ``row``."""
+    *starts, size = np.cumsum([0, *(n + -n % row for n in sizes)]).tolist()
+    if size == len(values):
+        return values
+    parts = [*zip(starts, torch.split(values, sizes), strict=True)]
+    return Scattered(parts, size, values.dtype, values.device).pack()
 
 
 def _to_host(tensor: torch.Tensor) -> torch.Tensor:
