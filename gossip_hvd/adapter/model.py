@@ -217,7 +217,8 @@ class Model:
                 else effects.of_horovod(method, options, given, siblings=siblings)
             ),
         ):
-            log.warning("gossip_hvd: %s", sentence)
+            if self.session.notices.is_first(sentence):
+                log.warning("gossip_hvd: %s", sentence)
 
     @property
     def batch_bytes(self) -> int:

@@ -94,7 +94,7 @@ class Notices:
         self.merges = 0
         self._remedy = ""
         self._asked: set[str] = set()
-        self._reasons: set[str] = set()
+        self._advised: set[str] = set()
         self._warned_of_rank_0 = False
         self._first: tuple[int, int] | None = None
 
@@ -150,10 +150,15 @@ class Notices:
         else:
             self.tells(line)
 
+    def is_first(self, advice: str) -> bool:
+        """Whether this advice is new in the job; a script with two optimizers needs it once."""
+        is_new = advice not in self._advised
+        self._advised.add(advice)
+        return is_new
+
     def cannot_overlap(self, reason: str) -> None:
         """Tell why ``"auto"`` cannot choose backward timing; once for each reason."""
-        if self._nodes > 1 and reason not in self._reasons:
-            self._reasons.add(reason)
+        if self._nodes > 1 and self.is_first(reason):
             self.tells(f"exchanges do not overlap with backward, since {reason}.")
 
     def describes(self, sentence: str) -> None:

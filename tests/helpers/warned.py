@@ -16,6 +16,8 @@ def warned(me: Rank, *words: str):
     logger, handler, lines = logging.getLogger("gossip_hvd"), logging.Handler(logging.WARNING), []
     handler.emit = lambda record: lines.append(record.getMessage())
     logger.addHandler(handler)
+    if session.is_initialized():
+        session.current().notices._advised.clear()  # Other checks share this job.
     try:
         yield
         reports = session.current().reports

@@ -81,7 +81,7 @@ class Checks:
         if method.needs.exchanges and not current.stays_alone:
             warn = self._reports.warn if self._on else lambda topic, text: None
             self._speeds = SlowMachines(current, self._send_speed, warn, self._bytes_sent, method)
-        self._tells, self._may_advise = current.notices.tells, self._on
+        self._may_advise = self._on
         self._link_wait = LinkWait(self._gain_on_link, self._advise)
         self._recent_steps = RecentSteps(current.script_calls)
         self._script_barrier = ScriptBarrier(
@@ -119,7 +119,8 @@ class Checks:
     def _advise(self, sentence: str) -> None:
         """Advise ``recipe="auto"`` once, whether the link or late machines call for it first."""
         self._may_advise = False
-        self._tells(sentence)
+        if self._session.notices.is_first("recipe='auto'"):
+            self._session.notices.tells(sentence)
 
     def __enter__(self) -> None:
         """Begin to read."""

@@ -140,4 +140,4 @@ def test_the_step_of_a_base_class_is_never_run_on_copies() -> None:
 
 @pytest.mark.parametrize("timing", [None, "backward"])
 def test_programs_without_auto_keep_their_blocking_steps(timing) -> None:
-    assert "pass recipe='auto'" in why_unpredicted(LARS, timing, Crossover())
+    assert "by default, not LARS's" in why_unpredicted(LARS, timing, Crossover())

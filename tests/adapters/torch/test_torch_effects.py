@@ -13,6 +13,7 @@ from ranks import Job, on_ranks
 from test_torch_notices import logged
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.job import session
 
 pytestmark = pytest.mark.large_model
 
@@ -40,6 +41,7 @@ def train(data: int, model: Any, optimizer: Any, steps: int = 4) -> torch.Tensor
 
 def outcome(me: Rank, **options: Any) -> tuple[torch.Tensor, int, list[str]]:
     """The weights, the bytes that this rank has sent, and the warnings."""
+    session.current().notices._advised.clear()  # Other checks share this job.
     with logged() as lines:
         model, optimizer = wrapped(**options)
         weights = train(me.rank, model, optimizer)
@@ -75,6 +77,18 @@ def test_an_argument_changes_weights_or_bytes_or_is_named_once(me: Rank) -> None
             acts = any(me.gather(now != sent or not torch.equal(weights, before)))
             expected = [True] * (me.rank == 0 and not acts)
             assert [word in text for text in warnings] == expected, (method, word)
+
+
+@on_ranks([Job(2)])
+def test_a_second_optimizer_gets_no_advice_again(me: Rank) -> None:
+    options = {"method": "crossover", "compression": hvd.Compression.fp16}
+    assert len(outcome(me, **options)[2]) == (me.rank == 0)
+    with logged() as lines:
+        optimizers = [wrapped(**options)[1] for _ in range(2)]
+        for optimizer in optimizers:
+            optimizer.gossip._training.checks._advise("recipe='auto' would be faster")
+            optimizer.gossip.close()
+    assert lines == [("INFO", "gossip_hvd: recipe='auto' would be faster")] * (me.rank == 0)
 
 
 @on_ranks(TWO_NODES)

@@ -77,10 +77,7 @@ def why_unpredicted(kind: type[torch.optim.Optimizer], timing: str | None, metho
     if len(steps - {inspect.unwrap(torch.optim.Optimizer.step)}) > 1:
         return f"{kind.__name__} overrides the step of another optimizer, which cannot be predicted"
     if timing != AUTO:
-        return (
-            f"only steps of SGD, Adam and AdamW are predicted by default; for {kind.__name__} pass "
-            "recipe='auto'"
-        )
+        return f"only steps of SGD, Adam and AdamW are predicted by default, not {kind.__name__}'s"
     return ""
 
 
