@@ -70,6 +70,7 @@ nav:
       - examples/README.md
   - "Reference: options":
       - reference/choosing.md
+      - reference/learning-rate.md
       - reference/methods.md
       - reference/results.md
   - "Reference: running a job":

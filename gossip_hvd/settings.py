@@ -128,6 +128,8 @@ WHOLE_BATCHES = ("auto", "always", "never")
 SHARES = ("balanced", "aligned")
 LEVELS = ("debug", "info", "warning", "error")
 
+_switch = _name_of(SWITCH, **{"1": "on", "true": "on", "0": "off", "false": "off"})
+
 VARIABLES: dict[str, Variable] = {
     "SCOPE": Variable(
         _name_of(SCOPES), "node", " or ".join(SCOPES), "ranks that share one Horovod", SCOPES
@@ -159,6 +161,13 @@ VARIABLES: dict[str, Variable] = {
         "the recipe of a program that names none; auto lets the job choose timing and bits",
         RECIPE_NAMES,
     ),
+    "LR_CORRECTION": Variable(
+        lambda text: _switch(text) == "on",
+        None,
+        " or ".join(SWITCH),
+        "lr_correction for a program that does not pass it; on gives steps all-reduce's length",
+        SWITCH,
+    ),
     "SEED": Variable(int, 0, "an integer", "seed of every random choice of peers"),
     "STALL_WARNING": Variable(
         _seconds, 60.0, "a number of seconds", "after how long a wait without progress is reported"
@@ -180,7 +189,7 @@ VARIABLES: dict[str, Variable] = {
         LEVELS,
     ),
     "CHECKS": Variable(
-        _name_of(SWITCH, **{"1": "on", "true": "on", "0": "off", "false": "off"}),
+        _switch,
         "on",
         " or ".join(SWITCH),
         "whether ranks compare their weights, steps and hyperparameters, and warn",

@@ -46,7 +46,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("transport/world",),
     ("transport/mpi", "transport/simulated"),
     ("methods", "transport"),
-    ("compression",),
+    ("compression", "lr_correction"),
     ("buffer", "topology", "failures"),
     ("seeded_random", "schedules", "__init__"),
     ("addresses", "minimum_versions", "quantities", "serialization"),

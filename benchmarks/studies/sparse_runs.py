@@ -19,8 +19,7 @@ from torch.nn.functional import cross_entropy
 from benchmarks.studies.sparse_rivals import PowerSGD, SparseLoCo
 from gossip_hvd.adapter.checks.data_skew import DataSkew
 from gossip_hvd.adapter.checks.sampling import is_sampled
-from gossip_hvd.adapter.checks.shared_updates import sampled
-from gossip_hvd.analysis.simulation.optimizers import SGD, Optimizer
+from gossip_hvd.analysis.simulation.optimizers import SGD, AdamW, Optimizer
 from gossip_hvd.analysis.simulation.problems.fashion import fashion_samples
 from gossip_hvd.analysis.simulation.problems.library import CHARACTERS, library_samples
 from gossip_hvd.analysis.simulation.problems.problem import Weights, layout_for, tensors
@@ -28,6 +27,8 @@ from gossip_hvd.analysis.simulation.problems.samples import Samples, Shards
 from gossip_hvd.analysis.simulation.study import SimulatedTraining
 from gossip_hvd.analysis.simulation.vector import VectorSimulation
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.sampling import VALUES, places_of_step
+from gossip_hvd.lr_correction.response import NORMALIZED
 from gossip_hvd.methods import Sparse, method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.methods.recipes import take_recipe
@@ -106,6 +107,7 @@ class ClippedAdamW(Optimizer):
     name = "AdamW"
     slots = (GRADIENTS,)
     momentum = 0.9
+    response = NORMALIZED
     _inner: torch.optim.AdamW | None = None
 
     def step(self, arrays: Mapping[str, Array], rate: float) -> None:
@@ -117,6 +119,7 @@ class ClippedAdamW(Optimizer):
         for row in arrays[GRADIENTS]:
             row /= max(1, np.sqrt(row @ row))
         self._inner.param_groups[0]["lr"] = rate
+        self._inner.param_groups[0]["weight_decay"] = AdamW.weight_decay / self.lr_factor
         self._inner.step()
 
 
@@ -128,14 +131,14 @@ class SkewProbe:
     """
 
     def __init__(self, problem: ModuleProblem) -> None:
-        self._check, self._places = DataSkew("", self._warn), sampled(problem.shapes)
+        self._check, self._places = DataSkew("", self._warn), places_of_step(problem.shapes)
         self._step = self.warned = 0
 
     def read(self, step: int, gradients: Weights) -> None:
         """Take the gradients of all nodes in this step, counted from 1."""
         if is_sampled(step):
             rows = {name: one.reshape(len(one), -1) for name, one in gradients.items()}
-            values = [rows[name][:, places] for name, places in self._places.items()]
+            values = [rows[name][:, places[:VALUES]] for name, places in self._places.items()]
             self._step = step
             self._check.add_sample(step, np.stack(values, axis=1).astype(np.float64))
 
@@ -220,7 +223,9 @@ def trained(run: Mapping[str, Any]) -> dict[str, Any]:
         rising = 1 if by_sgd else (step + 1) / (WARMUP * steps)
         return float(run["rate"] * min(rising, 1 - step / steps))
 
-    training, probe = SimulatedTraining(simulation, problem, optimizer, rate), SkewProbe(problem)
+    corrects = run.get("lr_correction", False)
+    training = SimulatedTraining(simulation, problem, optimizer, rate, lr_correction=corrects)
+    probe = SkewProbe(problem)
     with np.errstate(all="ignore"):
         # It tests nothing, since it stops before its last step.
         for step, _ in zip(range(1, steps + 1), training.run(steps + 1, steps + 1), strict=False):
@@ -237,6 +242,7 @@ def trained(run: Mapping[str, Any]) -> dict[str, Any]:
         "accuracy": round(100 * float(score.accuracies[0]), 2),
         "ratio": round(dense / 8 * weights.shape[1] * steps / sent, 1) if sent else None,
         "warned": probe.warned,
+        **({"factor": training.lr_factor} if corrects else {}),
         "seconds": round(time.process_time() - began),
         "python": [platform.python_version()],
     }

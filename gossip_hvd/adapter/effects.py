@@ -75,6 +75,9 @@ def of_rounds(
             yield f"{option} {value!r} {what}: {why}."
     if options.wire_dtype is not None and (why := _wire(method, options.wire_dtype, dtypes)):
         yield f"wire_dtype {options.wire_dtype!r} {why}."
+    if options.lr_correction and not (needs.has_local_steps or needs.replicated):
+        why = "it has a factor of its own" if needs.shared else "it does not average weights"
+        yield f"lr_correction {idle}: {why}."
     if segments != "blocks" and not (needs.gossiped and needs.segmented):
         yield f"segments {idle}: no segment has peers of its own."
 

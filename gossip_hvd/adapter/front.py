@@ -48,6 +48,11 @@ class Gossip(Rounds):
         return self._model.engine.number
 
     @property
+    def lr_factor(self) -> float:
+        """The factor by which ``lr_correction`` multiplies the learning rate of the next step."""
+        return self._model.engine.lr_factor
+
+    @property
     def bytes_sent(self) -> int:
         """Bytes that this rank has sent to other nodes."""
         return self._model.engine.record.bytes_sent

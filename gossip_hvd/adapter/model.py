@@ -86,7 +86,7 @@ class Model:
         warn: the reporter of its checks, for the engines that are built from then on.
         ended: whether its job has been shut down.
         sharded: whether each rank of a node holds another part of the model.
-        optimizer_kind: for the tuners of the engines that are built from then on.
+        optimizer_kind: by which the tuner counts steps; see ``note_optimizer``.
         number: counts the models of this process.
         skipped: rounds that have run without a step since the last step.
         key: prefix of operations' names; equal on all ranks, and different for every model.
@@ -165,6 +165,39 @@ class Model:
     def delegated(self) -> bool:
         """Whether Horovod itself averages the gradients of all ranks, so that no round runs."""
         return self.method.by_horovod and self.session.scope == "world"
+
+    @property
+    def has_local_steps(self) -> bool:
+        """Whether nodes step with their own gradients, so that the kind of optimizer matters."""
+        return self.method.needs.has_local_steps and not self.session.stays_alone
+
+    @property
+    def corrects_lr(self) -> bool:
+        """Whether ``lr_correction`` is on, and has steps to correct."""
+        return self.has_local_steps and bool(self.options.lr_correction)
+
+    @property
+    def watches_lr(self) -> bool:
+        """Whether the job is to be told of short steps; an outer optimizer lengthens them."""
+        is_open = self.options.lr_correction is None
+        return self.has_local_steps and is_open and not self.method.anchored
+
+    def note_optimizer(self, *, is_linear: bool) -> None:
+        """Tell the tuner whether the optimizer is known to step as SGD does."""
+        adaptive = OptimizerKind.CORRECTED if self.corrects_lr else OptimizerKind.ADAPTIVE
+        self.optimizer_kind = OptimizerKind.SGD if is_linear else adaptive
+        if self._built is not None:
+            self.engine.tuner.optimizer = self.optimizer_kind
+
+    def cannot_correct_lr(self, optimizer: str, cause: str) -> None:
+        """Warn that ``lr_correction`` has no effect with the optimizer of this name."""
+        if self.corrects_lr and self.session.world.rank == 0:
+            log.warning(
+                "gossip_hvd: lr_correction has no effect with %s, since %.200s. If it "
+                "divides by the gradient's size, as Adam does, its steps are up to %.1f times "
+                "shorter than with Horovod.",
+                *(optimizer, cause, len(self.session.cluster.nodes) ** 0.5),
+            )
 
     @property
     def slots(self) -> tuple[str, ...]:
@@ -252,6 +285,7 @@ class Model:
 
         how = {"timing": chosen.timing, "staleness": chosen.staleness, "tuner": self._tuner()}
         how["sharded"] = self.sharded
+        how["corrected_model"] = self.number if self.corrects_lr else None
         return self._new_engine(
             make_context, memory, seed=chosen.seed, progress=progress, warn=self.warn, **how
         )
@@ -369,7 +403,10 @@ class Model:
         """Run the round of a step that the program has skipped; returns whether one ran."""
         if self._aside:
             self.run(iter(()))
-        if not ((surely_skipped or self.adapter.step_is_over()) and self.engine.overdue):
+        if not (surely_skipped or self.adapter.step_is_over()):
+            return False
+        if not self.engine.overdue:
+            self._end_skipped_steps()
             return False
         with self._skipped_step():
             self._keep_weights()
@@ -385,6 +422,13 @@ class Model:
                 WITHOUT_STEP,
             )
         return True
+
+    def _end_skipped_steps(self) -> None:
+        """Tell ``lr_correction`` of a skipped step whose round is not due; peers wait for that."""
+        correction = self.engine.lr_correction
+        if correction and correction.lags and not (self.broken or self.ended):
+            steps = self.engine.membership.guard(correction.end_steps(), lambda: iter(()))
+            self._drive(Operation(steps))
 
     def overdue_aside(self) -> AbstractContextManager[None]:
         """Within it, the round of a skipped step runs while this rank waits for other things.

@@ -68,6 +68,8 @@ class EngineOptions:
             ``"skip"`` leaves this part of the model out of the exchange, ``"ignore"`` sends it.
         progress: what continues an exchange while the model computes: ``"thread"``, or ``"hooks"``
             at every gradient, which need no thread; ``"auto"`` is ``"thread"``.
+        lr_correction: whether the learning rate is multiplied by the factor by which gossip
+            shortens the steps; None for no, with a warning if that factor is large.
         is_auto_recipe: whether the program has asked for ``recipe="auto"``; no option by itself.
         auto_segments: whether that recipe may give all segments one peer; no option either.
         given: which of ``timing``, ``wire_dtype`` and ``segments`` the program gives, for advice.
@@ -81,6 +83,7 @@ class EngineOptions:
     asks: int | None = None
     nan_policy: str = "raise"
     progress: str = "auto"
+    lr_correction: bool | None = field(default=None, kw_only=True)
     is_auto_recipe: bool = field(default=False, metadata={"derived": True})
     auto_segments: bool = field(default=False, metadata={"derived": True})
     given: tuple[str, ...] = field(default=(), compare=False, metadata={"derived": True})
@@ -102,7 +105,13 @@ class EngineOptions:
         taken = {name: options.pop(name) for name in cls.names() if name in options}
         taken = {name: value for name, value in taken.items() if value is not None}
         taken["seed"] = setting("SEED", taken.get("seed"))
+        taken["lr_correction"] = setting("LR_CORRECTION", taken.get("lr_correction"))
         made = cls(**taken)
+        if made.lr_correction not in (None, True, False):
+            raise ConfigError(
+                f"lr_correction={made.lr_correction!r}: expected True or False. The job measures "
+                "the factor itself."
+            )
         if made.timing not in (*TIMINGS, AUTO):
             raise unknown("timing", made.timing, (*TIMINGS, AUTO))
         made = replace(made, timing=PAPERS.get(made.timing, made.timing))

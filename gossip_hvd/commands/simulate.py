@@ -146,6 +146,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add("--rate", type=amount(), help="the first learning rate")
     add("--clip", type=amount(), metavar="NORM", help="clip each node's gradient to this norm")
+    add(
+        "--lr-correction",
+        action="store_true",
+        help="multiply the rate by the factor by which gossip shortens the steps",
+    )
     add("--decay", choices=sorted(DECAYS), default="none", help="of the learning rate")
     add = parser.add_argument_group("the cluster, for modelled seconds").add_argument
     add("--compute-ms", type=milliseconds, default=100.0, help="a step without other machines")
@@ -177,6 +182,8 @@ def run(given: argparse.Namespace) -> int:
     nodes = f"{given.nodes} nodes" + (f" in {len(given.sites)} sites" if given.sites else "")
     title = f"{study.simulation.method}, {given.timing}, {nodes}, {given.problem}"
     _print(points, title)
+    if given.lr_correction:
+        console().print(f"In the end, --lr-correction multiplied the rate by {study.lr_factor:g}.")
     if given.png:
         plot(points, title, given.png)
     return int(not math.isfinite(points[-1].loss))
@@ -248,7 +255,11 @@ def _study(given: argparse.Namespace) -> SimulatedTraining:
         print(f"gossip_hvd: {sentence}", file=sys.stderr)
     decay = DECAYS[given.decay]
     return SimulatedTraining(
-        simulation, problem, optimizer, lambda step: given.rate * decay(step / given.steps)
+        simulation,
+        problem,
+        optimizer,
+        lambda step: given.rate * decay(step / given.steps),
+        lr_correction=given.lr_correction,
     )
 
 

@@ -21,6 +21,8 @@ from copy import copy
 from dataclasses import replace
 from functools import partial
 
+import numpy as np
+
 from gossip_hvd.buffer.device import Device
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
@@ -29,6 +31,7 @@ from gossip_hvd.engine.backward import Source
 from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.deferred import Deferred
 from gossip_hvd.engine.edits import Edits
+from gossip_hvd.engine.factor_exchange import FactorExchange
 from gossip_hvd.engine.lead import Lead
 from gossip_hvd.engine.membership import FixedNodes
 from gossip_hvd.engine.merge import Merge
@@ -61,10 +64,12 @@ class Engine:
         tuner: times the rounds, and may change their options; by default it only times them.
         membership: says which nodes take part; by default they never change.
         warn: reports what ``Notices`` finds; by default it is logged.
+        corrected_model: the model's number in the job, with ``lr_correction``; otherwise None.
 
     Attributes:
         rounds: runs the rounds, and keeps what they change.
         loss: of this node, equal on all its ranks; for methods with ``needs_loss``.
+        lr_correction: keeps the factor for the learning rate; None without that option.
         samples_of: returns a rank's samples in a step; None if they are not known.
     """
 
@@ -80,10 +85,14 @@ class Engine:
         tuner: Tuner | None = None,
         membership: FixedNodes | None = None,
         warn: Warn | None = None,
+        corrected_model: int | None = None,
     ) -> None:
         self.staleness, self.membership = staleness, membership or FixedNodes()
         self.rounds = RoundRunner(ctx, method, seed, timing, staleness, progress, self.membership)
         self.loss: float | None = None
+        self.lr_correction: FactorExchange | None = None
+        if corrected_model is not None:
+            self.lr_correction = FactorExchange(self.rounds, corrected_model)
         self.samples_of: Callable[[int], float] | None = None
         self.tuner = tuner or Tuner()
         self._notices = Notices(self.rounds, warn)
@@ -98,6 +107,8 @@ class Engine:
 
     def learn(self, rates: float | Sequence[float]) -> None:
         """Report the learning rate of the next step: one for all fields, or one for each."""
+        if (factor := self.lr_factor) != 1:  # Methods need the rate that the step really has.
+            rates = np.multiply(factor, rates).tolist()
         self.ctx.values.learn(rates)
 
     def ready(self, fields: Iterable[int], source: Source) -> None:
@@ -169,6 +180,7 @@ class Engine:
     def _rounds_of_step(self) -> Steps:
         actions = self.scheduler.actions("after_step")
         yield from self._run_actions([one for one in actions if one.kind != "after_step"])
+        yield from self.lr_correction.end_steps() if self.lr_correction else ()
 
     def step_failed(self) -> bool:
         """End a step that has raised; return whether the method had changed the weights for it."""
@@ -260,6 +272,7 @@ class Engine:
 
     def _run_due_rounds(self) -> Steps:
         yield from self._run_actions(self.scheduler.due_rounds(awaited=True))
+        yield from self.lr_correction.end_steps() if self.lr_correction else ()
 
     def finish_in_flight(self) -> Steps:
         """Wait for the rounds in flight and apply them; pending rounds stay pending."""
@@ -278,6 +291,7 @@ class Engine:
     def _finish_all_rounds(self) -> Steps:
         yield from self._run_due_rounds()
         yield from self.rounds.apply_all()
+        yield from self.lr_correction.finish_measurement() if self.lr_correction else ()
         yield from self.membership.after_drain()
 
     def discard(self) -> Steps:
@@ -361,6 +375,8 @@ class Engine:
         if not keep_state:
             self._changes.reset()
         self._changes.forget_history()
+        if self.lr_correction:
+            self.lr_correction.restart()
         self._backward_blocks = False
         self.tuner.restart(self.rounds)  # Other nodes may have other links.
 
@@ -376,6 +392,8 @@ class Engine:
         """
         self.continue_at(before.number)
         self.loss, self.rounds.sequence = before.loss, before.rounds.sequence
+        if self.lr_correction and before.lr_correction:
+            self.lr_correction.resume(before.lr_correction)
         self.tuner.restart(self.rounds, before.tuner.chosen)
         if before.state.segments == self.state.segments:
             self.state = before.state
@@ -453,6 +471,11 @@ class Engine:
     def timing(self) -> str:
         """The timing, by the name that methods and stored states use; see ``plan.of_method``."""
         return self.rounds.timing
+
+    @property
+    def lr_factor(self) -> float:
+        """The factor for the learning rate of the next step; 1 without ``lr_correction``."""
+        return self.lr_correction.factor if self.lr_correction else 1.0
 
     @property
     def wire_dtype(self) -> str | None:

@@ -33,6 +33,7 @@ from gossip_hvd.engine.checking import (
 )
 from gossip_hvd.engine.chunks import SentSnapshot, narrow_slots
 from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.factor_exchange import SavedFactor
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.stage import chunks_of
 from gossip_hvd.engine.state_v1 import completed, is_first, snapshot_of
@@ -77,6 +78,7 @@ class Saved:
             so a quantized all-reduce goes on with the parts that it has had.
         split: what ``Reducer.saved`` returned, as far as it is of use here.
         edits: what ``Edits.saved`` returned; empty if that is not known.
+        lr_correction: its factor and measurement; None unless both jobs have that option.
     """
 
     round: int
@@ -94,6 +96,7 @@ class Saved:
     interleaved: bool
     split: dict[str, Bytes]
     edits: dict[str, Bytes]
+    lr_correction: SavedFactor | None
 
 
 def plain_state(engine: Engine) -> dict[str, Any]:
@@ -119,6 +122,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         **({"chosen": chosen.stored()} if (chosen := engine.tuner.chosen) else {}),
         **({"split": engine.rounds.vectors.saved()} if engine.rounds.vectors else {}),
         **({"edits": engine.edits.saved()} if engine.edits else {}),
+        **({"lr_correction": engine.lr_correction.saved().plain()} if engine.lr_correction else {}),
         "state": asdict(engine.state),
         "mass": engine.method.mass(engine.state, engine.number),
         "begun": engine.scheduler.begun,
@@ -174,6 +178,8 @@ def set_state(engine: Engine, saved: Saved) -> None:
     if saved.snapshot is not None:
         engine.rounds.resend_snapshot(saved.snapshot)
     engine.rounds.restore_vectors(saved.split)
+    if engine.lr_correction:
+        engine.lr_correction.restore(saved.lr_correction)
 
 
 def begin_at(engine: Engine, number: int) -> None:
@@ -183,6 +189,8 @@ def begin_at(engine: Engine, number: int) -> None:
     state = engine.state
     engine.continue_at(number)
     engine.state = engine.method.start(state.nodes, state.segments, state.seed)
+    if engine.lr_correction:
+        engine.lr_correction.restart(number)
 
 
 def fingerprint(layout: Layout) -> str:
@@ -269,6 +277,9 @@ def checked(plain: Any, engine: Engine) -> Saved:
         _interleaved(plain, engine),
         _split(plain, engine, own=own),
         _edits(plain if own else {}, engine),
+        SavedFactor.read(take(plain, "lr_correction", Mapping), is_own=own)
+        if engine.lr_correction and "lr_correction" in plain
+        else None,
     )
 
 

@@ -90,6 +90,14 @@ class Needs:
         """Whether nodes exchange something, and yet have weights of their own."""
         return self.exchanges and not self.replicated
 
+    @property
+    def has_local_steps(self) -> bool:
+        """Whether nodes step with their own gradients and then average their weights as they are.
+
+        Only such methods need ``lr_correction``. One with a shared model scales its steps itself.
+        """
+        return self.exchanges and WEIGHTS in self.writes and not self.shared
+
 
 NO_GOSSIP = Needs(gossips=(), late=False, segmented=False)
 """The needs of a method none of whose rounds has the rule ``"mix"``."""

@@ -56,6 +56,7 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
     method: str | Method | None = None,
     segments: Segments = BLOCKS,
     recipe: RecipeName | None = None,
+    lr_correction: bool | None = None,
     timing: Timing | None = None,
     wire_dtype: WireDtype | None = None,
     bits: int | None = None,
@@ -97,6 +98,7 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
             it with ``timing="delayed"``.
             ``"decentralized"`` is gossip with three peers in 4 bits, after 25 steps of all-reduce.
             ``"sparse"`` sends 250 times fewer bytes, or as its option ``compression_ratio`` says.
+        lr_correction: as for ``DistributedOptimizer``, if an optimizer of Keras takes the steps.
         timing: when nodes communicate. ``"backward"``, the default, overlaps communication with
             the backward pass. ``"blocking"`` (``"atc"``) communicates after it. ``"delayed"``
             (``"awc"``) overlaps communication with the next step, and mixes one step late.
@@ -140,6 +142,7 @@ def DistributedGradientTape(  # noqa: N802 - Horovod's name
     )
     options |= specified(
         recipe=recipe,
+        lr_correction=lr_correction,
         timing=timing,
         wire_dtype=wire_dtype,
         bits=bits,

@@ -30,6 +30,7 @@ SURFACE = {
     *("poll", "defer", "commit", "run_pending", "drain", "discard", "together", "average"),
     *("before_broadcast", "after_broadcast", "continue_at", "resume", "close", "finish_in_flight"),
     "keep_replica_state",
+    *("lr_correction", "lr_factor"),
     # What it was given.
     *("method", "timing", "backward", "staleness", "membership", "layout", "memory", "record"),
     *("cluster", "rank", "node_ranks", "siblings", "device", "wire_dtype"),

@@ -97,8 +97,8 @@ def test_ranks_share_their_cores_among_workers(ranks, workers, monkeypatch):
 @pytest.mark.parametrize(
     ("options", "gossip", "folder"),
     [
-        ("", {"method": "crossover"}, ""),
-        ("--seed 3", {"method": "crossover", "seed": 3}, ",seed=3"),
+        ("", {"method": "crossover", "lr_correction": False}, ""),
+        ("--seed 3", {"method": "crossover", "lr_correction": False, "seed": 3}, ",seed=3"),
         ("--recipe sparse", {"recipe": "sparse"}, ",recipe=sparse"),
         ("--method sgp --recipe any", {"recipe": "any", "method": "sgp"}, ",method=sgp,recipe=any"),
     ],

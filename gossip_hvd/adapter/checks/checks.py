@@ -19,11 +19,13 @@ from gossip_hvd.adapter.checks.rare_rows import RareRows
 from gossip_hvd.adapter.checks.replicas import START, Replicas, Sketch
 from gossip_hvd.adapter.checks.sampling import Sample, is_sampled
 from gossip_hvd.adapter.checks.script_barrier import RecentSteps, ScriptBarrier
-from gossip_hvd.adapter.checks.shared_updates import Probe, SharedUpdates
+from gossip_hvd.adapter.checks.shared_updates import GRADIENT, Probe, SharedUpdates
+from gossip_hvd.adapter.checks.short_steps import ShortSteps
 from gossip_hvd.adapter.checks.slow_machines import SlowMachines
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.advice import either
 from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.factor_exchange import FactorExchange
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.context import Session
 from gossip_hvd.settings import setting
@@ -74,6 +76,8 @@ class Checks:
         )
         self._updates = SharedUpdates(method.name, self.warn)
         self._skew = DataSkew(method.name, self.warn)
+        self._corrects_lr = model.corrects_lr
+        self._short_steps = ShortSteps(self._reports.warn) if model.watches_lr else None
         watches_rows = self._on and exchanges and current.world.rank == 0
         self.rows = RareRows(method.name, self.warn, enabled=watches_rows, gossips=self._gossips)
         self.overlap = Overlap(self.warn)
@@ -132,6 +136,9 @@ class Checks:
         if not isinstance(error, Exception):
             return False
         log.info("gossip_hvd: the checks of this optimizer end, since reading it gave %r", error)
+        if self._corrects_lr:
+            log.warning("gossip_hvd: lr_correction measures no more, since it got %r.", error)
+        self._corrects_lr = False
         self.enabled = self._on = self.weighing = self.rows.watching = False
         return True
 
@@ -151,12 +158,23 @@ class Checks:
     def probes(self) -> bool:
         """Whether this rank ever samples its steps: the first rank of each node, under gossip."""
         first = self._session.world.rank == self._session.node_ranks[0]
-        return self._on and self._gossips and first
+        return (self._on or self._corrects_lr) and self._gossips and first
 
     @property
     def probing(self) -> bool:
         """Whether ``stepped`` wants a sample of the step that is under way."""
-        return self.count >= FIRST and is_sampled(self.count) and self.probes
+        if not self.probes:
+            return False
+        correction = self._lr_correction()
+        return self._compares_step or bool(correction and correction.wants_sample)
+
+    @property
+    def _compares_step(self) -> bool:
+        return self._on and self.count >= FIRST and is_sampled(self.count)
+
+    def _lr_correction(self) -> FactorExchange | None:
+        engine = self._engine() if self._corrects_lr else None
+        return engine.lr_correction if engine else None
 
     # The events of a step, in their order ------------------------------------------------------
 
@@ -209,10 +227,15 @@ class Checks:
             self._hyperparameters.stepping(self.count, reading)
 
     def stepped(self, probe: Probe) -> None:
-        """Send the sample of a step to rank 0."""
+        """Give the sample of a step to ``lr_correction`` and to rank 0, if they want it."""
+        if correction := self._lr_correction():
+            correction.offer(probe.for_lr_correction())
+        if not self._compares_step:
+            return
+        self._updates.names = probe.names
+        if self._short_steps:
+            self._short_steps.own_probe = probe
         self._send([0], "probe", count=self.count, values=probe.encoded())
-        if self._session.world.rank == 0:
-            self._updates.names = probe.names
 
     def joined(self) -> None:
         """All ranks have left ``join``, in which they made different numbers of steps."""
@@ -252,9 +275,11 @@ class Checks:
             return
         elif message["kind"] == "probe":
             cluster = self._session.cluster
-            gradients = self._updates.hear(cluster.node_of(sender), cluster.node_sizes, message)
-            if gradients is not None:
-                self._skew.add_sample(message["count"], gradients)
+            samples = self._updates.hear(cluster.node_of(sender), cluster.node_sizes, message)
+            if samples is not None:
+                self._skew.add_sample(message["count"], samples[:, :, GRADIENT])
+                if self._short_steps:
+                    self._short_steps.add_sample(message["count"], samples, cluster.shares)
         elif message["kind"] == "weights":
             self._replicas.hear(sender, message)
         else:

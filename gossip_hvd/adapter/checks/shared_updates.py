@@ -14,18 +14,15 @@ from __future__ import annotations
 import base64
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
-from gossip_hvd.adapter.checks.sampling import VALUES, Floats, places_in, spread
+from gossip_hvd.adapter.checks.sampling import Floats
 from gossip_hvd.advice import name_of
-
-T = TypeVar("T")
-
-PARAMETERS = 8
-"""How many are sampled."""
+from gossip_hvd.buffer.sampling import VALUES, spread
+from gossip_hvd.lr_correction.response import StepResponse
+from gossip_hvd.lr_correction.sample import NO_SAMPLE, pack_sample
 
 PEERS = 7
 """With how many other nodes the first one is compared."""
@@ -37,14 +34,6 @@ GRADIENT, USED, UPDATE, WEIGHTS, RESOLUTION = range(5)
 """The rows of one parameter's sample."""
 
 
-def sampled(shapes: Mapping[T, Sequence[int]]) -> dict[T, NDArray[np.int64]]:
-    """Which parameters are sampled, matrices if there are several, and their flat indices."""
-    sizes = {key: int(np.prod(shape)) for key, shape in shapes.items() if np.prod(shape) >= 4}
-    matrices = [key for key in sizes if len(shapes[key]) > 1]
-    chosen = spread(matrices if len(matrices) > 1 else list(sizes), PARAMETERS)
-    return {key: places_in(sizes[key]) for key in chosen}
-
-
 @dataclass
 class Probe:
     """The sampled values of one step on one node; each array has a row for each parameter.
@@ -52,9 +41,11 @@ class Probe:
     Attributes:
         names: of the parameters.
         epsilons: the relative resolution of their dtypes.
-        gradient: as the reduction has left it.
+        gradient: as the reduction has left it, without a loss scale.
         used: the gradient that the optimizer was given.
         before, after: the weights around the local step, without any mixing.
+        sizes: the numbers of values of the whole parameters.
+        responses: how the optimizer steps each; empty if that is not known.
     """
 
     names: Sequence[str]
@@ -63,17 +54,29 @@ class Probe:
     used: Floats | None = None
     before: Floats | None = None
     after: Floats | None = None
+    sizes: Sequence[int] = ()
+    responses: Sequence[StepResponse] = ()
 
     def encoded(self) -> list[str]:
         """For each parameter the rows ``GRADIENT`` to ``WEIGHTS``, then its epsilon."""
+        with np.errstate(all="ignore"):
+            values = np.column_stack([*self._rows()[:, :, :VALUES], self.epsilons]).astype("<f4")
+        return [base64.b64encode(row.tobytes()).decode() for row in values]
+
+    def for_lr_correction(self) -> bytes:
+        """Return the node's message for that option."""
+        if not self.responses:
+            return NO_SAMPLE
+        gradient, used, update, _ = self._rows()
+        return pack_sample(gradient, used, update, self.sizes, self.responses)
+
+    def _rows(self) -> Floats:
         assert self.gradient is not None
         assert self.before is not None
         assert self.after is not None
         used = self.gradient if self.used is None else self.used
         with np.errstate(all="ignore"):
-            rows = [self.gradient, used, self.after - self.before, self.after]
-            values = np.column_stack([*rows, self.epsilons]).astype("<f4")
-        return [base64.b64encode(row.tobytes()).decode() for row in values]
+            return np.array([self.gradient, used, self.after - self.before, self.after])
 
 
 def _decoded(texts: Sequence[str]) -> Floats:
@@ -105,7 +108,7 @@ class SharedUpdates:
         """One of the nodes, which have so many ranks each, has sent the sample of a step.
 
         Returns:
-            The step's gradients by node and parameter, once all nodes have sent theirs.
+            The step's samples by node, parameter and row, once all nodes have sent theirs.
         """
         step = self._samples.setdefault(message["count"], {})
         step[node] = _decoded(message["values"])
@@ -127,7 +130,7 @@ class SharedUpdates:
                 f"{name_of('DistributedOptimizer')}: then all ranks have the same gradient.",
             )
         self._suspected = bool(sign)
-        return samples[:, :, GRADIENT]
+        return samples
 
     def _sign(self, samples: Floats, sizes: Sequence[int]) -> str:
         if (place := shared(samples, sizes)) is not None:

@@ -8,6 +8,7 @@ import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.numpy_compat import reshaped_view
+from gossip_hvd.lr_correction.response import LINEAR, NORMALIZED
 from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, VARIANCE, WEIGHTS
 
 BLOCK = 1 << 16
@@ -21,11 +22,15 @@ class Optimizer:
         name: that by which methods know it.
         slots: the arrays that it needs beside the weights.
         momentum: μ or β₁.
+        response: how its step depends on the size of the gradient.
+        lr_factor: by which ``lr_correction`` has multiplied the rate that ``step`` is given.
     """
 
     name = ""
     slots: tuple[str, ...] = ()
     momentum = 0.0
+    response = LINEAR
+    lr_factor = 1.0
 
     def step(self, arrays: Mapping[str, Array], rate: float) -> None:
         """Change the weights in place.
@@ -70,6 +75,7 @@ class Adam(Optimizer):
 
     name = "Adam"
     slots = (GRADIENTS, MOMENTUM, VARIANCE)
+    response = NORMALIZED
 
     def __init__(self, beta1: float = 0.9, beta2: float = 0.999, epsilon: float = 1e-8) -> None:
         self._betas, self._epsilon, self._steps = (beta1, beta2), np.float32(epsilon), 0
@@ -97,7 +103,7 @@ class AdamW(Adam):
 
     def step(self, arrays: Mapping[str, Array], rate: float) -> None:
         """See ``Optimizer.step``."""
-        arrays[WEIGHTS][...] *= np.float32(1 - rate * self.weight_decay)
+        arrays[WEIGHTS][...] *= np.float32(1 - rate * (self.weight_decay / self.lr_factor))
         super().step(arrays, rate)
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from copy import copy
 from dataclasses import dataclass
 
 import numpy as np
 
+from gossip_hvd.analysis.simulation.lr_correction import SimulatedCorrection
 from gossip_hvd.analysis.simulation.optimizers import Optimizer
 from gossip_hvd.analysis.simulation.problems.problem import Problem, Score, tensors
 from gossip_hvd.analysis.simulation.vector import VectorSimulation
@@ -59,6 +60,7 @@ class SimulatedTraining:
         problem: gives gradients and scores.
         optimizer: makes the local steps.
         rate: the learning rate of each step, by its number.
+        lr_correction: whether to multiply that rate by the measured factor, as a real job would.
     """
 
     def __init__(
@@ -67,6 +69,8 @@ class SimulatedTraining:
         problem: Problem,
         optimizer: Optimizer,
         rate: Callable[[int], float],
+        *,
+        lr_correction: bool = False,
     ) -> None:
         self.simulation, self._problem = simulation, problem
         self._optimizer, self._rate = optimizer, rate
@@ -74,6 +78,17 @@ class SimulatedTraining:
         self._gradients = self._tensors(simulation.values(GRADIENTS))
         for name, values in problem.start().items():
             self._weights[name][...] = values
+        self._correction = None
+        if lr_correction and simulation.method.needs.has_local_steps:
+            model = simulation.layout, problem.shapes
+            self._correction = SimulatedCorrection(
+                *model, optimizer.response, simulation.rounds.shares
+            )
+
+    @property
+    def lr_factor(self) -> float:
+        """The factor that ``lr_correction`` has measured; 1 without that option."""
+        return self._correction.factor if self._correction else 1.0
 
     def run(self, steps: int, every: int) -> Iterator[Point | None]:
         """Make steps; yields a point after each ``every`` steps and at the end, else None."""
@@ -88,12 +103,23 @@ class SimulatedTraining:
                 losses.clear()
 
     def _step(self, step: int) -> float:
-        simulation, rate = self.simulation, self._rate(step)
+        simulation, gradients = self.simulation, self.simulation.values(GRADIENTS)
+        is_local = simulation.method.when(step) == "step"
+        correction = self._correction if is_local else None
+        self._optimizer.lr_factor = correction.factor if correction else 1.0
+        rate = self._rate(step) * self._optimizer.lr_factor
         losses = self._problem.gradients(self._weights, step, self._gradients)
+        unclipped = correction.sample(gradients) if correction else gradients
+
+        def local_step(arrays: Mapping[str, Array]) -> None:
+            if correction:
+                correction.end_step(step + 1, unclipped, correction.sample(arrays[GRADIENTS]))
+            self._optimizer.step(arrays, rate)
+
         clips = simulation.predictor.limit is not None
         simulation.train(
-            lambda _: simulation.values(GRADIENTS),
-            lambda arrays: self._optimizer.step(arrays, rate),
+            lambda _: gradients,
+            local_step,
             rate,
             losses.tolist(),
             (lambda arrays: copy(self._optimizer).step(arrays, rate)) if clips else None,

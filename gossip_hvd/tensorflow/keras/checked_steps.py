@@ -16,16 +16,24 @@ from typing import Any
 import ml_dtypes
 import numpy as np
 
-from gossip_hvd.adapter.checks import hyperparameters, rare_rows, shared_updates
+from gossip_hvd.adapter.checks import hyperparameters, rare_rows
 from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.checks.hyperparameters import Details, Reading
-from gossip_hvd.adapter.checks.sampling import VALUES, Sample, is_sampled, places_in, spread
+from gossip_hvd.adapter.checks.sampling import Sample, is_sampled
 from gossip_hvd.adapter.checks.shared_updates import Probe
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.adapter.variables import VariablesTraining, backend_variable, trainings
+from gossip_hvd.buffer.sampling import places_in, places_of_step, spread
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.backend import framework
+from gossip_hvd.tensorflow.keras.corrected_rates import correcting
 from gossip_hvd.tensorflow.keras.nesting import nested
+from gossip_hvd.tensorflow.keras.step_responses import (
+    clipping_factors,
+    clipping_limit,
+    responses_of,
+    stepping_optimizers,
+)
 from gossip_hvd.tensorflow.keras.unaveraged import stepping
 from gossip_hvd.tensorflow.keras.versions import is_optimizer, ops, version_of
 from gossip_hvd.tensorflow.variables import dtype_name
@@ -65,7 +73,7 @@ def checked(
     variables: Sequence[Any],
     own: Sequence[Any] = (),
 ) -> Any:
-    """Run an optimizer's update, and tell the checks about it.
+    """Run an optimizer's update with ``lr_correction``, and tell the checks about it.
 
     Args:
         training: averages its gradients, for the optimizer itself or for a tape.
@@ -76,11 +84,17 @@ def checked(
         own: this rank's gradients before the average, which may have made sparse ones dense.
     """
     checks, after_update = training.checks, None
-    if checks.enabled and not _in_xla():
+    if _in_xla():
+        cause = "XLA compiles its update apart from the tape"
+        training.model.cannot_correct_lr(type(optimizer).__name__, cause)
+        return update()
+    if checks.enabled:
         with checks:
+            responses_of(optimizer, training.model)  # on all ranks, in case its step communicates
             due = _before_update(training, optimizer)
             after_update = _probe(training, optimizer, grads, variables, own or grads)
-    result = update()
+    with correcting(optimizer, training.model):
+        result = update()
     if after_update is not None:
         with checks:
             after_update(due)
@@ -134,6 +148,7 @@ def _probe(
     if sampled:
         found["used"] = _sample_gradients(sampled, grads, variables)
         found["before"] = _sample(sampled, [v for v, _ in sampled.values()])
+    as_stepped = _as_stepped(training, optimizer, sampled, grads, variables, found)
     names, (leaves, _) = list(sampled), _leaves(optimizer)
     epsilons = [float(ml_dtypes.finfo(_dtype(v)).eps) for v, _ in sampled.values()]  # type: ignore[no-untyped-call]
     kind = type(leaves[0] if len(leaves) == 1 else optimizer).__name__
@@ -142,7 +157,8 @@ def _probe(
         gradient = _from_tapes.pop(checks, None) if of_tape else values.get("used")
         if names and gradient is not None and checks.probing:
             rows = gradient, values["used"], values["before"], values["after"]
-            checks.stepped(Probe(names, epsilons, *(row.astype(np.float64) for row in rows)))
+            probe = Probe(names, epsilons, *(row.astype(np.float64) for row in rows))
+            checks.stepped(as_stepped(probe, values))
         if checks.rows.watching:
             for name, (shape, sparse) in tables.items():
                 squares = values[f"squares {name}"]
@@ -158,6 +174,55 @@ def _probe(
         _call_if(due, checks, on_host, found)
 
     return after_update
+
+
+def _as_stepped(
+    training: VariablesTraining,
+    optimizer: Any,
+    sampled: Sampled,
+    grads: Sequence[Any],
+    variables: Sequence[Any],
+    found: dict[str, Any],
+) -> Callable[[Probe, dict[str, Any]], Probe]:
+    """Return what completes a probe by what happens inside the optimizer: unscaling and clipping.
+
+    The tensors that it needs are added to ``found``, and it is given their values.
+    """
+    known = responses_of(optimizer, training.model)
+    if not (known and sampled):
+        return lambda probe, _: probe
+    inner, key = stepping_optimizers(optimizer), framework().key
+    owners = {key(v): i for i, one in enumerate(inner) for v in version_of(one).trained(one)}
+    responses = [known[owners.get(key(variable), 0)] for variable, _ in sampled.values()]
+    sizes = [math.prod(variable.shape) for variable, _ in sampled.values()]
+    static_scale = getattr(optimizer, "loss_scale_factor", None) or 1
+    if (dynamic_scale := getattr(optimizer, "dynamic_scale", None)) is not None:
+        found["loss scale"] = ops.convert_to_tensor(dynamic_scale) + 0  # before the update
+    if len(inner) == 1 and known[0].is_linear and clipping_limit(inner[0]):
+        places = {key(variable): place for place, variable in enumerate(variables)}
+        own_places = [places.get(key(variable), -1) for variable, _ in sampled.values()]
+        found["squares"] = functools.partial(_squared_norms, [*grads, None])
+    clipper = weakref.ref(inner[0])
+
+    def complete(probe: Probe, values: dict[str, Any]) -> Probe:
+        scale = static_scale * float(values.get("loss scale", 1))
+        assert probe.gradient is not None
+        assert probe.used is not None
+        probe.gradient, probe.used = probe.gradient / scale, probe.used / scale
+        if "squares" in values and np.isfinite(squares := values["squares"] / scale**2).all():
+            probe.used *= clipping_factors(clipper(), squares[own_places], squares.sum())[:, None]
+        probe.sizes, probe.responses = sizes, responses
+        return probe
+
+    return complete
+
+
+def _squared_norms(grads: Sequence[Any]) -> Any:
+    """Return a vector with that of each gradient; zero for a missing one."""
+    backend, zero = _backend(), np.zeros(1, np.float32)
+    values = (zero if g is None else g.values if _is_sliced(g) else g for g in grads)
+    wide = (ops.cast(ops.convert_to_tensor(one), "float32") for one in values)
+    return backend.stack([backend.sum(one * one) for one in wide])
 
 
 def _weigh_if(due: Any, training: VariablesTraining) -> None:
@@ -248,9 +313,10 @@ def _shapes(training: VariablesTraining) -> dict[str, tuple[int, ...]]:
 def _sampled(training: VariablesTraining, ahead: int = 0) -> Sampled:
     """What a probe samples now, or so many reductions ahead; a graph does so in every step."""
     checks = training.checks
-    if not (checks.probes and (framework().tracing() or is_sampled(checks.count + ahead))):
+    is_due = is_sampled(checks.count + ahead) or training.model.corrects_lr
+    if not (checks.probes and (framework().tracing() or is_due)):
         return {}
-    places = shared_updates.sampled(_shapes(training))
+    places = places_of_step(_shapes(training))
     return {name: (training.named[name], at) for name, at in places.items()}
 
 
@@ -258,11 +324,10 @@ def _leaves(optimizer: Any) -> tuple[list[Any], bool]:
     """The optimizers that have learning rates of their own, and whether a loss scaler is there."""
     if optimizer not in _inner:
         every = nested(optimizer)
-        leaves = [one for one in every if len(nested(one)) == 1] or [optimizer]
         scaled = any(is_optimizer(one, "LossScaleOptimizer") for one in every)
         held = "_gossip_hvd_held_by" in vars(optimizer)
         held = held or getattr(optimizer, "_is_wrapped_by_loss_scale_optimizer", False)
-        chosen = spread(leaves, hyperparameters.GROUPS)
+        chosen = spread(stepping_optimizers(optimizer), hyperparameters.GROUPS)
         _inner[optimizer] = [scaled or held, *map(weakref.ref, chosen)]
     scaled, *kept = _inner[optimizer]
     return [alive for one in kept if (alive := one()) is not None] or [optimizer], scaled
@@ -314,7 +379,7 @@ def _sample(sampled: Sampled, tensors: Sequence[Any]) -> Any:
     backend, dtype, rows = _backend(), _sample_dtype(sampled), []
     for (_, places), tensor in zip(sampled.values(), tensors, strict=True):
         if tensor is None:
-            rows.append(ops.convert_to_tensor(np.zeros(VALUES, dtype)))
+            rows.append(ops.convert_to_tensor(np.zeros(len(places), dtype)))
         else:
             flat = backend.reshape(ops.convert_to_tensor(tensor), [-1])
             rows.append(backend.take(flat, places))
@@ -340,7 +405,11 @@ def _backend() -> Any:
 def _call(
     checks: Checks, function: Callable[[dict[str, Any]], bool], tensors: dict[str, Any]
 ) -> Any:
-    """Call a function with the values of tensors, now or whenever the graph comes here."""
+    """Call a function with the values of tensors, now or whenever the graph comes here.
+
+    A tensor may be given as a function, so that only the steps that need it compute it.
+    """
+    tensors = {name: one() if callable(one) else one for name, one in tensors.items()}
     names = list(tensors)
     if not framework().tracing():
         return function({name: ops.convert_to_numpy(tensor) for name, tensor in tensors.items()})

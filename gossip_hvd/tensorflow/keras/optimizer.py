@@ -56,6 +56,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     method: str | Method | None = None,
     segments: Segments = BLOCKS,
     recipe: RecipeName | None = None,
+    lr_correction: bool | None = None,
     timing: Timing | None = None,
     wire_dtype: WireDtype | None = None,
     bits: int | None = None,
@@ -104,6 +105,10 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
             ``timing="delayed"``, also if ``"auto"`` chooses that, it sends 4 bits instead of 7.
             ``"decentralized"`` is gossip with three peers in 4 bits, after 25 steps of all-reduce.
             ``"sparse"`` sends 250 times fewer bytes, or as its option ``compression_ratio`` says.
+        lr_correction: True gives the steps the length that they have under Horovod. With Adam,
+            other normalizing optimizers or clipping, gossip shortens them by up to √nodes; the job
+            measures that factor, and multiplies the learning rate by it during each step. By
+            default ``GOSSIP_HVD_LR_CORRECTION``, else off with a warning, which False silences.
         timing: when nodes communicate. ``"backward"``, the default, overlaps communication with
             the backward pass. ``"blocking"`` (``"atc"``) communicates after it. ``"delayed"``
             (``"awc"``) overlaps communication with the next step, and mixes one step late.
@@ -158,6 +163,7 @@ def DistributedOptimizer(  # noqa: N802 - Horovod's name
     )
     options |= specified(
         recipe=recipe,
+        lr_correction=lr_correction,
         timing=timing,
         wire_dtype=wire_dtype,
         bits=bits,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from importlib import import_module
 from typing import Any
@@ -12,6 +12,11 @@ import keras
 from gossip_hvd.adapter.variables import backend_variable
 from gossip_hvd.adapter.variables_overlap import UpdateRule
 from gossip_hvd.tensorflow.keras.backend import framework
+from gossip_hvd.tensorflow.keras.corrected_rates import (
+    corrected_optimizers,
+    multiplied_rates,
+    read_factor,
+)
 from gossip_hvd.tensorflow.keras.nesting import rate_of
 from gossip_hvd.tensorflow.keras.unaveraged import step_of
 from gossip_hvd.tensorflow.keras.versions import is_optimizer, is_stock, version_of
@@ -37,10 +42,12 @@ def update_rule_of(optimizer: Any) -> UpdateRule:
         blocked_by = "the optimizer accumulates gradients"
     elif optimizer in compiled_optimizers:
         blocked_by = "with jit_compile=True all gradients come at once"
+    model = optimizer._gossip_adapter.model
+    factor = cache(partial(read_factor, model)) if corrected_optimizers(optimizer, model) else None
     return UpdateRule(
         blocked_by=blocked_by,
         unpredictable=unpredictable,
-        predict=partial(_predict, inner),
+        predict=partial(_predict, inner, factor),
         needs_all_gradients=scales or bool(clipnorm),
         clipnorm=clipnorm,
         loss_scale=getattr(optimizer, "dynamic_scale", None),  # Keras 2 unscales before the step.
@@ -49,12 +56,17 @@ def update_rule_of(optimizer: Any) -> UpdateRule:
     )
 
 
-def _predict(optimizer: Any, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
+def _predict(
+    optimizer: Any,
+    lr_factor: Callable[[], Any] | None,
+    gradients: Sequence[Any],
+    variables: Sequence[Any],
+) -> list[Any]:
     # An ordinary optimizer with the same variables, whose update of each needs no other one.
     twin = object.__new__(getattr(optimizer, "_original_class", type(optimizer)))
     vars(twin).update(vars(optimizer), global_clipnorm=None, _global_clipnorm=None)
     vars(twin).update(loss_scale_factor=None, use_ema=False, jit_compile=False)
-    with step_of(twin):
+    with step_of(twin), multiplied_rates([twin] if lr_factor else [], lr_factor and lr_factor()):
         if framework().name == "tensorflow":
             return _predict_in_graph(twin, gradients, variables)
         with _copying_scope()(initialize_variables=False):

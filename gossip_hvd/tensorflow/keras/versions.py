@@ -94,6 +94,11 @@ class Keras3:
         rate = getattr(optimizer, "learning_rate", None)
         return None if rate is None else ops.convert_to_tensor(rate)
 
+    def with_multiplied_rate(self, optimizer: Any, factor: Any) -> dict[str, Any]:
+        """Return the attributes with which its next update has so many times the learning rate."""
+        rate = self.rate(optimizer)
+        return {"_learning_rate": rate * ops.cast(factor, rate.dtype)}
+
     def matched_state(self, optimizer: Any, variables: Sequence[Any]) -> list[Any]:
         """``state`` in an order that is equal on all ranks, given the trained variables."""
         return self.state(optimizer)
@@ -145,6 +150,7 @@ class Keras2(Keras3):
         super().__init__(package)
         self._tf = import_module("tensorflow")
         self._trained: weakref.WeakKeyDictionary[Any, dict[str, Any]] = weakref.WeakKeyDictionary()
+        self._multiplied_rates: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()
 
     def optimizers(self, name: str) -> tuple[type, ...]:  # noqa: D102
         places = self.keras.optimizers, self.keras.optimizers.legacy, self.keras.mixed_precision
@@ -206,6 +212,25 @@ class Keras2(Keras3):
         if (rate := getattr(inner, "_learning_rate", None)) is None:
             return None
         return self._tf.convert_to_tensor(rate(inner.iterations) if callable(rate) else rate)
+
+    def with_multiplied_rate(self, optimizer: Any, factor: Any) -> dict[str, Any]:  # noqa: D102
+        if self._is_legacy(optimizer):
+            optimizer._create_hypers()
+            rate = optimizer._get_hyper("learning_rate")
+            rate = rate(optimizer.iterations) if callable(rate) else rate
+            rate = self._tf.cast(rate, factor.dtype) * factor
+            return {"_hyper": {**optimizer._hyper, "learning_rate": rate}}
+        if not optimizer.jit_compile:
+            changed = super().with_multiplied_rate(optimizer, factor)
+        else:  # Its compiled update is traced once, and would keep the first step's tensor.
+            if optimizer not in self._multiplied_rates:
+                self._multiplied_rates[optimizer] = self.variable(0, "float32", "corrected_rate")
+            changed = {"_learning_rate": self._multiplied_rates[optimizer]}
+            changed["_learning_rate"].assign(
+                self._tf.cast(self.rate(optimizer), "float32") * factor
+            )
+        optimizer._compute_current_learning_rate()  # Logs read a schedule's value from there.
+        return changed
 
     def matched_state(self, optimizer: Any, variables: Sequence[Any]) -> list[Any]:
         """A legacy optimizer lists its slots as they were made, which a checkpoint does early."""

@@ -78,7 +78,7 @@ def attach(
         same_batch: whether the job must be the training that one machine would do. The batch
             sampler with the same option provides that; without it the first step raises an error.
             By default it is whether ``run`` has ``--same-batch``.
-        options: its other keyword-only arguments, such as ``recipe`` and ``timing``.
+        options: its other keyword-only arguments, such as ``recipe`` and ``lr_correction``.
 
     Raises:
         ConfigError: for unknown options, settings that differ between ranks, and options of DDP

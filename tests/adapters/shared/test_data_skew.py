@@ -4,7 +4,8 @@ import numpy as np
 import pytest
 
 from gossip_hvd.adapter.checks.data_skew import DataSkew
-from gossip_hvd.adapter.checks.sampling import VALUES, is_sampled
+from gossip_hvd.adapter.checks.sampling import is_sampled
+from gossip_hvd.buffer.sampling import VALUES
 
 
 def first_warning(nodes, skew, seed, steps=3000):

@@ -214,3 +214,9 @@ def test_a_checkpoint_is_complete_although_a_node_is_lost_while_it_is_saved(
     # A new job of two nodes continues after the three steps of the newest checkpoint.
     lines, text = run(2)
     assert lines == ["rank 0 of 2: 3, 7, {7}", "rank 1 of 2: 3, 7, {7}"], text
+
+
+@pytest.mark.extended
+def test_the_factor_of_lr_correction_follows_a_lost_and_a_joining_node() -> None:
+    outcome = train([str(PROGRAMS / "corrected_job.py")], "--restart", "1", lost=0, limit=120)
+    assert outcome.out.splitlines() == ["3 ranks"] * 3, outcome.text

@@ -479,3 +479,19 @@ def test_a_pytorch_without_fsdp2_is_named(me: Rank):
             patch.setattr("gossip_hvd.torch.core.operations.compat.HAS_FSDP2", False)
         with pytest.raises(ConfigError, match=r"has no FSDP2.*PyTorch 2\.6"):
             hvd.node_mesh()
+
+
+@fsdp2
+@on_ranks(NODES)
+def test_lr_correction_measures_one_factor_from_the_shards(me: Rank) -> None:
+    run = Run(fully, partial(torch.optim.AdamW, lr=1e-3), lr_correction=True)
+
+    def noisy_backward(run):
+        random = torch.Generator().manual_seed(100 * run.gossip.round + me.rank)
+        inputs, signs = torch.randn(8, 5, generator=random), torch.randn(8, 1, generator=random)
+        (run.model(inputs) * signs).mean().backward()
+
+    factor = run.train(13, noisy_backward).gossip.lr_factor
+    assert me.gather(factor) == [factor] * 4
+    assert 1.05 < factor < 1.42
+    assert run.optimizer.param_groups[0]["lr"] == 1e-3

@@ -8,10 +8,11 @@ from typing import Any, TypeGuard
 import numpy as np
 import torch
 
-from gossip_hvd.adapter.checks import hyperparameters, rare_rows, shared_updates
+from gossip_hvd.adapter.checks import hyperparameters, rare_rows
 from gossip_hvd.adapter.checks.hyperparameters import Details, Reading
-from gossip_hvd.adapter.checks.sampling import Floats, Sample, places_in, spread
+from gossip_hvd.adapter.checks.sampling import Floats, Sample
 from gossip_hvd.adapter.checks.shared_updates import Probe
+from gossip_hvd.buffer.sampling import places_in, places_of_step, spread
 from gossip_hvd.torch.core.checks import mistakes
 from gossip_hvd.torch.core.checks.observers import Observed, Observer
 from gossip_hvd.torch.core.hooks.wrapped import weakly
@@ -93,11 +94,19 @@ class CheckedSteps(Observer):
             with self._checks:
                 self._probe.before = self._sample(self._places)
 
+    def after_closure(self) -> None:  # noqa: D102
+        if self._probe is not None:
+            with self._checks:
+                self._probe.used = self._sample(p.grad for p in self._places)
+
     def after_step(self) -> None:  # noqa: D102
         probe, self._probe = self._probe, None
         if probe is not None and probe.gradient is not None and probe.before is not None:
             with self._checks:
                 probe.after = self._sample(self._places)
+                probe.gradient = probe.gradient / mistakes.loss_scale()
+                if probe.used is not None:  # A fused optimizer divides by the loss scale itself.
+                    probe.used /= float(getattr(self._optimizer.itself, "grad_scale", None) or 1)
                 self._checks.stepped(probe)
         self._places = {}
 
@@ -106,12 +115,16 @@ class CheckedSteps(Observer):
             self._probe = None
         elif self._probe is None and self._checks.probing:
             names, trained = self._parameters.names, self._parameters.exchanged
-            shapes = {p: p.shape for p in names if p in trained and _is_real(p)}
-            places = shared_updates.sampled(shapes)
+            shards = {p: local(p) for p in names if p in trained}
+            shapes = {p: shard.shape for p, shard in shards.items() if _is_real(shard)}
+            places = places_of_step(shapes)
             self._places = {p: torch.from_numpy(indices) for p, indices in places.items()}
             if places:
                 epsilons = [torch.finfo(p.dtype).eps for p in places]
-                self._probe = Probe([names[p] for p in places], epsilons)
+                sizes = [p.numel() for p in places]
+                self._probe = Probe([names[p] for p in places], epsilons, sizes=sizes)
+                responses = [*filter(None, map(self.seen.response_of, places))]
+                self._probe.responses = responses if len(responses) == len(places) else ()
         return self._probe
 
     def _sample(self, tensors: Iterable[torch.Tensor | None]) -> Floats:
@@ -162,7 +175,7 @@ def values_at(tensor: torch.Tensor | None, places: torch.Tensor) -> Floats:
     """Some values by their flat indices; zeros for a gradient that is missing or sparse."""
     if tensor is None or tensor.layout != torch.strided:
         return np.zeros(len(places))
-    return host_float64(_select(tensor, places)).numpy()
+    return host_float64(_select(local(tensor), places)).numpy()
 
 
 def used_rows(gradient: torch.Tensor) -> tuple[Any, Any]:

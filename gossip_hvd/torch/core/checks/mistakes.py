@@ -100,6 +100,11 @@ def refuse_late_changes(method: Method, before: Sequence[float], now: Sequence[f
         )
 
 
+def loss_scale() -> float:
+    """Return the scale of the loss scaler that has called this step; 1 without one."""
+    return next((scaler.get_scale() or 1.0 for scaler in objects_in(SCALED_STEP)), 1.0)
+
+
 def in_scaler() -> bool:
     """Whether a loss scaler that is enabled has called this step."""
     return any(scaler.is_enabled() for scaler in objects_in(SCALED_STEP)[:1])

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal
 
+import torch
+
 from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.lr_correction.response import StepResponse
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
 
 if TYPE_CHECKING:
@@ -16,8 +19,9 @@ if TYPE_CHECKING:
     from gossip_hvd.torch.core.step.shadows import Shadows
 
 Event = Literal[
-    "begins", "reduced_in_node", "reduced", "called", "before_step", "prepared", "after_step"
-]
+    "begins", "reduced_in_node", "reduced", "called", "before_step", "prepared", "after_closure",
+    "after_step",
+]  # fmt: skip
 
 
 @dataclass
@@ -26,6 +30,7 @@ class Observed:
 
     Attributes:
         checks: their clock, reporter and switch.
+        response_of: returns how the optimizer steps a parameter; None if that is not known.
         early: what the last backward pass has sent from; None if nothing.
     """
 
@@ -34,6 +39,7 @@ class Observed:
     parameters: TrainedParameters
     shadows: Shadows
     checks: Checks
+    response_of: Callable[[torch.Tensor], StepResponse | None]
     early: ReadyGradients | None = None
 
 
@@ -60,6 +66,9 @@ class Observer:
 
     def prepared(self) -> None:
         """The weights are those that the optimizer begins with."""
+
+    def after_closure(self) -> None:
+        """The step's closure has returned, so the program has done with the gradients."""
 
     def after_step(self) -> None:
         """The optimizer has stepped, and nothing is mixed yet."""

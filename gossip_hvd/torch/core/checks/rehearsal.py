@@ -14,7 +14,7 @@ import inspect
 import io
 import random
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -59,7 +59,7 @@ def copies_to_mix(optimizer: Optimizer, toy: Toy) -> tuple[str, ...] | None:
 
     The optimizer itself is only read. Whatever its class raises on the toy is passed on.
     """
-    with _unnoticed(toy.device):
+    with unnoticed(toy.device):
         plain, copies = _run(optimizer, toy, None)
         for moved in ((), copies):
             other, _ = _run(optimizer, toy, moved)
@@ -90,23 +90,15 @@ def _run(
     def drawn() -> torch.Tensor:
         return torch.from_numpy(generator.standard_normal(SHAPE)).to(toy.dtype).to(toy.device)
 
-    def backward() -> torch.Tensor:
-        weights.grad = drawn()
-        return torch.ones((), device=toy.device)
-
     def train(steps: int) -> None:
-        takes_closure = "closure" in inspect.signature(twin.step).parameters
-        arguments: dict[str, Any] = {"closure": backward} if takes_closure else {}
-        with torch.enable_grad():
-            for _ in range(steps):
-                backward()
-                twin.step(**arguments)
+        for _ in range(steps):
+            step_with(twin, weights, drawn)
         if not weights.isfinite().all():
             raise ArithmeticError("the weights are not finite")
 
     # The zeros show even steps that are too small for 16 bits.
     weights = torch.nn.Parameter(drawn().triu() / (16 if rejoin is None else -16))
-    twin = _twin(optimizer, weights, dict(toy.switches))
+    twin = twin_of(optimizer, weights, dict(toy.switches))
     getattr(twin, "train", lambda: None)()  # Schedule-free optimizers step in this mode only.
     train(1)
     first = {key: copy.clone() for key, copy in _copies(twin, weights).items()}
@@ -124,6 +116,20 @@ def _run(
     return seen, tuple(key for key in first if not first[key].equal(twin.state[weights][key]))
 
 
+def step_with(twin: Optimizer, weights: torch.Tensor, gradient: Callable[[], torch.Tensor]) -> None:
+    """Take one step, with a closure if the optimizer accepts one."""
+
+    def backward() -> torch.Tensor:
+        weights.grad = gradient()
+        return torch.ones((), device=weights.device)
+
+    takes_closure = "closure" in inspect.signature(twin.step).parameters
+    arguments: dict[str, Any] = {"closure": backward} if takes_closure else {}
+    with torch.enable_grad():
+        backward()
+        twin.step(**arguments)
+
+
 def _copies(twin: Optimizer, weights: torch.Tensor) -> dict[str, torch.Tensor]:
     return {
         key: value
@@ -134,7 +140,7 @@ def _copies(twin: Optimizer, weights: torch.Tensor) -> dict[str, torch.Tensor]:
     }
 
 
-def _twin(optimizer: Optimizer, weights: torch.Tensor, switches: Mapping[str, Any]) -> Optimizer:
+def twin_of(optimizer: Optimizer, weights: torch.Tensor, switches: Mapping[str, Any]) -> Optimizer:
     """A new optimizer of the same class; arguments are found by name among those that it keeps."""
     kind: Any = type(optimizer)
     first, *others = inspect.signature(kind).parameters
@@ -143,7 +149,7 @@ def _twin(optimizer: Optimizer, weights: torch.Tensor, switches: Mapping[str, An
     options |= {key: value for key, value in GENTLE.items() if options.get(key) is not None}
     options = {key: value for key, value in (options | dict(switches)).items() if _is_plain(value)}
     inner = [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
-    trained = _twin(inner[0], weights, switches) if inner and "param" not in first else [weights]
+    trained = twin_of(inner[0], weights, switches) if inner and "param" not in first else [weights]
     twin: Optimizer = kind(trained, **{key: options[key] for key in others if key in options})
     # Options that it keeps under other names than those of its arguments.
     twin.param_groups[0].update({key: options[key] for key in defaults if key in options})
@@ -164,7 +170,7 @@ def _is_plain(value: Any) -> bool:
 
 
 @contextlib.contextmanager
-def _unnoticed(device: torch.device) -> Iterator[None]:
+def unnoticed(device: torch.device) -> Iterator[None]:
     """Within it nothing is printed, and the program's random numbers stay as they are."""
     python, numpy = random.getstate(), np.random.get_state()
     try:

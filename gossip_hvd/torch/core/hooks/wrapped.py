@@ -44,6 +44,7 @@ class WrappedOptimizer:
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
         self.kind, self.found = type(optimizer), weakref.ref(optimizer)
+        self._last_pre_hooks: list[Any] = []
 
     @property
     def itself(self) -> torch.optim.Optimizer:
@@ -56,6 +57,11 @@ class WrappedOptimizer:
     def groups(self) -> list[dict[str, Any]]:
         """Its ``param_groups``."""
         return self.itself.param_groups
+
+    @property
+    def holds_others(self) -> bool:
+        """Whether other optimizers inside it step for it."""
+        return bool(_inside(self.itself))
 
     @property
     def momentum(self) -> float:
@@ -75,6 +81,11 @@ class WrappedOptimizer:
         """What it keeps for each parameter; nothing once the program has dropped it."""
         optimizer = self.found()
         return {} if optimizer is None else optimizer.state
+
+    def groups_by_parameter(self) -> dict[int, dict[str, Any]]:
+        """Return the group of each parameter by the latter's id, except differentiable groups."""
+        groups = [group for group in self.groups if not group.get("differentiable")]
+        return {id(p): group for group in groups for p in group["params"]}
 
     def state_of(self, parameter: torch.Tensor) -> Mapping[str, Any]:
         """What it keeps for a parameter."""
@@ -137,6 +148,28 @@ class WrappedOptimizer:
         weak = weakly(hook)
         self._hooks.append(handle := optimizer.register_step_post_hook(lambda *_: weak()))
         optimizer._optimizer_step_post_hooks.move_to_end(handle.id, last=False)
+
+    def around_update(self, before: Callable[[], None], after: Callable[[], None]) -> None:
+        """Call two methods inside all other hooks of a step, also of an optimizer inside it.
+
+        ``after`` also precedes ``state_dict``, since no hook follows a step that has raised.
+        """
+        optimizer: Any = self.itself
+        weak_before, weak_after = weakly(before), weakly(after)
+        for each in (optimizer, *_inside(optimizer)):
+            last = each.register_step_pre_hook(lambda *_: weak_before())
+            first = each.register_step_post_hook(lambda *_: weak_after())
+            each._optimizer_step_post_hooks.move_to_end(first.id, last=False)
+            self._last_pre_hooks.append(last)
+            self._hooks += last, first
+        if compat.VERSION >= (2, 1):
+            self._hooks.append(optimizer.register_state_dict_pre_hook(lambda *_: weak_after()))
+
+    def reorder_hooks(self) -> None:
+        """Keep ``before`` behind hooks that the program has added since; not during a step."""
+        for handle in self._last_pre_hooks:
+            if (hooks := handle.hooks_dict_ref()) and handle.id in hooks:
+                hooks.move_to_end(handle.id)
 
     def detach(self, *, job_ended: bool = False) -> None:
         """Make the optimizer a plain one again, whose steps are refused until it is wrapped."""

@@ -32,6 +32,7 @@ from gossip_hvd.torch.core.reduction.ddp_reduction import DdpReduction
 from gossip_hvd.torch.core.reduction.gradients import Named
 from gossip_hvd.torch.core.reduction.reducers import NodeLoss, Reducers, ReductionOptions
 from gossip_hvd.torch.core.reduction.reduction import NodeReduction
+from gossip_hvd.torch.core.step.corrected_rates import CorrectedRates
 from gossip_hvd.torch.core.step.parameters import TrainedParameters
 from gossip_hvd.torch.core.step.projections import Projections
 from gossip_hvd.torch.core.step.ready import ReadyGradients
@@ -64,14 +65,17 @@ class Training:
     ) -> None:
         connect_profiler()
         self.model, self.optimizer = model, optimizer
-        self.parameters = TrainedParameters(model, optimizer, named, segments, copies)
+        rates = self._corrected_rates = CorrectedRates(model, optimizer)
+        self.parameters = TrainedParameters(model, optimizer, named, segments, copies, rates)
         layout = self.parameters.layout()  # It may be refused: then older optimizers lose nothing.
         _take_over(self.parameters.names, name_of("DistributedOptimizer"))
         self.checks = Checks(model)
         self.parameters.build(layout)
         self.shadows = Shadows(model, self.parameters, optimizer)
         self.projections = Projections(model)
-        seen = Observed(model, optimizer, self.parameters, self.shadows, self.checks)
+        seen = Observed(
+            model, optimizer, self.parameters, self.shadows, self.checks, rates.response_of
+        )
         self._observers = Observers(OBSERVERS, seen)
         replicate(self.parameters.names)
         self._skipping = False
@@ -109,6 +113,7 @@ class Training:
         """A backward pass begins that ends with a reduction."""
         self.model.reclaim()
         self._observers.tell("begins")
+        self.optimizer.reorder_hooks()
         parameters = self.parameters
         unusual = self.shadows.following or parameters.resting or parameters.changed
         self._early = self._observers.seen.early = None if unusual else parameters.early
@@ -203,6 +208,7 @@ class Training:
 
     def step_failed(self) -> None:
         """The step has raised; its round is run as that of a step that was skipped."""
+        self._corrected_rates.restore()
         if self.model.engine.step_failed():
             self.model.break_off(
                 f"optimizer.step() raised after method {self.model.method.name!r} had prepared the "
@@ -244,14 +250,17 @@ class Training:
         skipping = self._skipping
 
         def both() -> Any:
+            self._corrected_rates.restore()
             loss = closure()
             if not skipping:
                 self._synchronize()
+            self._observers.tell("after_closure")
             if self._early:
                 self._early.before_step()
             if self.model.method.needs.lead and not self.parameters.resting:
                 self.model.engine.before_update()
                 self.parameters.share()
+            self._corrected_rates.apply()
             return loss
 
         return both
@@ -351,6 +360,8 @@ class Training:
         optimizer.attach(
             self._steps, self._after_load, attributes, self.model.number, on_parameters
         )
+        if self.model.corrects_lr:
+            optimizer.around_update(self._corrected_rates.apply, self._corrected_rates.restore)
         if self.model.method.needs.lead:
             optimizer.after_update(self._after_update)
 
@@ -378,6 +389,7 @@ class Training:
         new = [p for p in given if p not in self.parameters.names]
         _take_over(new, f"add_param_group, with more {RETRAINING}")
         self.reduction.add(self.parameters.add(new))
+        self._corrected_rates.find_behaviours()
         replicate(new)
 
     def hand_over(self, ids: set[int], *, together: bool) -> None:

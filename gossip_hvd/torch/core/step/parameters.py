@@ -40,6 +40,7 @@ from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer, weakly
 from gossip_hvd.torch.core.operations import compat, dtensors
 from gossip_hvd.torch.core.operations.backend import horovod
 from gossip_hvd.torch.core.reduction.gradients import Named
+from gossip_hvd.torch.core.step.corrected_rates import CorrectedRates
 from gossip_hvd.torch.core.step.predicted_tensors import predictions_for
 from gossip_hvd.torch.core.step.prediction import why_unpredicted
 from gossip_hvd.torch.core.step.ready import ReadyGradients
@@ -86,9 +87,10 @@ class TrainedParameters:
         named: Sequence[Named],
         segments: Segments,
         copies: WeightCopies,
+        rates: CorrectedRates,
     ) -> None:
         self._model, self._segments, self.copies = model, segments, copies
-        self._optimizer = optimizer
+        self._optimizer, self._rates = optimizer, rates
         self.names = {p: name for name, p in named}
         self.known = set(map(id, self.names))
         self.sharding = Sharding(model, named, optimizer.itself) if model.sharded else None
@@ -145,7 +147,9 @@ class TrainedParameters:
             if model.method.needs.replicated:
                 self.early = ReadyGradients(memory, self.of_fields)
             elif is_worth_predicting(layout):
-                self.early = predictions_for(self._optimizer, memory, self.of_fields)
+                self.early = predictions = predictions_for(self._optimizer, memory, self.of_fields)
+                if predictions and model.corrects_lr:
+                    predictions.read_groups = self._rates.groups_by_parameter
         parameters = [by_name[n] for n in names if n in by_name]
         self.exchanged = {p for p in parameters if p.requires_grad}
         self.resting = not self.exchanged

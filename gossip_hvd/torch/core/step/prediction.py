@@ -82,7 +82,11 @@ def why_unpredicted(kind: type[torch.optim.Optimizer], timing: str | None, metho
 
 
 class Predictions(ReadyGradients):
-    """The ``Source`` of gossip; see ``ReadyGradients`` for the arguments after ``optimizer``."""
+    """The ``Source`` of gossip; see ``ReadyGradients`` for the arguments after ``optimizer``.
+
+    Attributes:
+        read_groups: returns the group that the next step uses for each parameter, by its id.
+    """
 
     elementwise = True
     MISPREDICTED = (
@@ -95,6 +99,7 @@ class Predictions(ReadyGradients):
     ) -> None:
         super().__init__(memory, parameters)
         self.trust, self._optimizer = Trust(), optimizer
+        self.read_groups = optimizer.groups_by_parameter
         self._step = PredictedStep(optimizer.kind)
         self._norms: dict[int, float] = {}
         self._measured: dict[int, float] = {}  # also those that are not accepted yet
@@ -134,7 +139,7 @@ class Predictions(ReadyGradients):
             self._irregularity = "backward adds to the gradients of the last step, as in a GAN"
         self._looked_up, self._last_shard = set(), {*self._norms} or self._last_shard
         self._norms, self._square, self._awaits_step = {}, 0.0, False
-        self._tensors.begin()
+        self._tensors.begin(self.read_groups())
 
     def _adds_to_used(self) -> bool:
         """Whether gradients have not been cleared: a GAN's generator passes through its critic."""

@@ -66,18 +66,17 @@ class StepInputs:
         self._optimizer, self._memory, self._parameters = optimizer, memory, parameters
         self._checked: dict[int, _Checked] = {}  # by the first field of the bucket
         self._runs: dict[tuple[int, int], list[Run]] = {}  # by the chunk's addresses
-        self._groups: dict[int, Mapping[str, Any]] = {}  # by the parameter's id
+        self._groups: Mapping[int, Mapping[str, Any]] = {}  # by the parameter's id
         self._states: dict[int, Mapping[str, Any]] = {}  # likewise
         self.found, self._elementwise = Found(), elementwise
         # Between steps, nothing may keep a GPU's memory alive, and FSDP may move its shards.
         self._may_keep = memory.part is whole and not isinstance(memory, DeviceMemory)
 
-    def begin(self) -> None:
-        """Read the optimizer's groups and states, since a backward pass begins."""
+    def begin(self, groups: Mapping[int, Mapping[str, Any]]) -> None:
+        """Take each parameter's group, by its id, and read the states: a backward pass begins."""
         state = self._optimizer.state
         self._states = dict(zip(map(id, state), state.values(), strict=True))
-        groups = [group for group in self._optimizer.groups if not group.get("differentiable")]
-        self._groups = {id(p): group for group in groups for p in group["params"]}
+        self._groups = groups
 
     def end(self) -> None:
         """Release what may not be kept after backward."""

@@ -1,0 +1,82 @@
+"""Packs what a node reports of one step into a message of fixed size.
+
+The message holds directions only, as 8-bit integers. So it does not depend on a node's loss scale
+or on its number of ranks, and its size does not depend on the model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.sampling import STEP_TENSORS, STEP_VALUES
+from gossip_hvd.lr_correction.response import StepResponse
+
+SAMPLE = np.dtype(
+    [
+        ("directions", "i1", (STEP_TENSORS, STEP_VALUES)),
+        ("importance", "<f4", STEP_TENSORS),
+        ("normalization", "<f4", STEP_TENSORS),
+        ("clipping", "<f4"),
+    ]
+)
+"""For each tensor: the direction of what the optimizer normalizes, which is the gradient or the
+step; its weight in the mean over tensors; and ``StepResponse.normalization_at`` its gradient.
+``clipping`` is the factor by which the gradient was multiplied between backward and step."""
+
+NO_SAMPLE = bytes(SAMPLE.itemsize)
+"""The message of a node that has skipped the step, or whose values are not finite."""
+
+PARALLEL = 0.999
+"""The least cosine between a gradient and the same gradient after clipping by its norm."""
+
+
+def pack_sample(
+    gradients: Array,
+    used: Array,
+    steps: Array,
+    sizes: Sequence[int],
+    responses: Sequence[StepResponse],
+) -> bytes:
+    """Return a node's message; the arrays have a row of sampled values for each tensor.
+
+    Args:
+        gradients: as backward and the average over the node have left them, without a loss scale.
+        used: the gradients that the optimizer steps with, after any clipping.
+        steps: the changes of the weights by the optimizer.
+        sizes: the number of values of each whole tensor.
+        responses: how the optimizer steps each tensor.
+    """
+    if not np.isfinite([gradients, used, steps]).all():
+        return NO_SAMPLE
+    sample, count = np.zeros((), SAMPLE), len(sizes)
+    # One huge table must not outweigh all layers, of which only a few are sampled.
+    importance = np.minimum(sizes, np.median(sizes))
+    is_normalized = [not response.is_linear for response in responses]
+    if any(is_normalized):  # Its other tensors get no correction.
+        importance *= is_normalized
+    sample["importance"][:count] = importance
+    for row, response in enumerate(responses):
+        values = steps[row] if response.has_fixed_length else used[row]
+        if values.any() and used[row].any():
+            direction = np.rint(127 * values / np.abs(values).max())
+            sample["directions"][row, : len(values)] = direction
+            sample["normalization"][row] = response.normalization_at(_root_mean_square(used[row]))
+    sample["clipping"] = _clipping_factor(gradients, used)
+    return sample.tobytes()
+
+
+def _root_mean_square(values: Array) -> float:
+    return float(np.sqrt(np.mean(np.square(values))))
+
+
+def _clipping_factor(gradients: Array, used: Array) -> float:
+    """Return the mean of |used| / |gradient| over tensors; 1 if a direction has changed too."""
+    before, after = np.linalg.norm([gradients, used], axis=2)
+    overlaps = np.sum(gradients * used, axis=1)
+    present = (before > 0) & (after > 0)
+    if not present.any() or (overlaps < PARALLEL * before * after).any():
+        return 1.0
+    return float(np.mean(after[present] / before[present]))

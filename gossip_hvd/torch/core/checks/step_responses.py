@@ -1,0 +1,115 @@
+"""Finds out how an optimizer of PyTorch steps each parameter, as ``lr_correction`` needs to know.
+
+New optimizers of the same class and options train a small tensor; ``lr_correction/response.py``
+says with which gradients, and what follows from the steps.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.optim import Optimizer
+
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.lr_correction.response import (
+    LINEAR,
+    StepResponse,
+    decay_follows_rate,
+    measure_response,
+    step_follows_rate,
+)
+from gossip_hvd.torch.core.checks.rehearsal import Toy, step_with, twin_of, unnoticed
+
+DECAY_KEY = re.compile(r"(.*_)?(weight_decay|wd)")
+"""The names under which a parameter group holds its weight decay."""
+
+
+class Behaviour(NamedTuple):
+    """How an optimizer steps a parameter.
+
+    Attributes:
+        response: to the size of the gradient.
+        divides_decay: whether the weight decay must be divided by the factor of the learning rate.
+    """
+
+    response: StepResponse
+    divides_decay: bool
+
+
+def behaviours_of(optimizer: Optimizer, *, for_correction: bool) -> dict[int, Behaviour]:
+    """Return the behaviour of each parameter, by its id; the optimizer itself is only read.
+
+    Args:
+        optimizer: the program's.
+        for_correction: whether the learning rate is to be changed, and not only observed.
+
+    Raises:
+        Exception: whatever the optimizer's class raises on a small tensor, and ``ValueError`` if
+            its steps do not follow the learning rate.
+    """
+    known: dict[tuple[Toy, bool], Behaviour] = {}
+    found = {}
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            kind = Toy.of(parameter, group), parameter.dim() > 1
+            if kind not in known:
+                known[kind] = _rehearse(optimizer, *kind, for_correction)
+            found[id(parameter)] = known[kind]
+    return found
+
+
+def decay_keys(group: Mapping[str, Any]) -> list[str]:
+    """Return the keys of a parameter group whose values are a weight decay."""
+    keys = (key for key in group if isinstance(key, str) and DECAY_KEY.fullmatch(key))
+    numbers = (key for key in keys if isinstance(group[key], int | float | torch.Tensor))
+    return [key for key in numbers if not isinstance(group[key], bool)]  # decoupled_weight_decay
+
+
+def _rehearse(optimizer: Optimizer, toy: Toy, is_matrix: bool, for_correction: bool) -> Behaviour:
+    if type(optimizer) is torch.optim.SGD:
+        return Behaviour(LINEAR, divides_decay=True)
+    # PyTorch's optimizers step alike on every device. Others may have kernels for a GPU only.
+    if type(optimizer).__module__.startswith("torch.optim."):
+        switches = dict(toy.switches)
+        for name in switches.keys() & {"fused", "capturable"}:
+            switches[name] = False
+        toy = toy._replace(device=torch.device("cpu"), switches=tuple(switches.items()))
+    train = partial(_train, optimizer, toy, is_matrix)
+    with unnoticed(toy.device):
+        response = measure_response(train)
+        if for_correction and not step_follows_rate(train):
+            raise ValueError("its steps are not proportional to its learning rate")
+        return Behaviour(response, for_correction and decay_follows_rate(train))
+
+
+def _train(
+    optimizer: Optimizer,
+    toy: Toy,
+    is_matrix: bool,
+    weights: Array,
+    gradients: Array,
+    rates: Array,
+    decay: float,
+) -> Array:
+    """A ``Trainer`` for the last four arguments."""
+
+    def tensor(values: Array) -> torch.Tensor:
+        copy = torch.tensor(values, dtype=torch.float32, device=toy.device)
+        return copy if is_matrix else copy.flatten()
+
+    parameter = torch.nn.Parameter(tensor(weights))
+    twin = twin_of(optimizer, parameter, dict(toy.switches))
+    getattr(twin, "train", lambda: None)()  # Schedule-free optimizers step in this mode only.
+    group, history = twin.param_groups[0], []
+    group.update(dict.fromkeys(decay_keys(group), decay))
+    for gradient, rate in zip(gradients, rates.tolist(), strict=True):
+        if group.get("lr") is not None:
+            group["lr"] = rate
+        step_with(twin, parameter, partial(tensor, gradient))
+        history.append(parameter.detach().cpu().numpy().reshape(weights.shape).copy())
+    return np.stack(history)

@@ -1,0 +1,310 @@
+"""``lr_correction`` under PyTorch: steps have all-reduce's length, and the script sees nothing."""
+
+from __future__ import annotations
+
+import copy
+from functools import partial
+
+import pytest
+import torch
+from installed import has, needs
+from normalizing import Lamb, Lion
+from rank import Rank
+from ranks import Job, on_ranks
+from torch import nn, optim
+from torch.nn.utils import parameters_to_vector
+from warned import warned
+
+import gossip_hvd.torch as hvd
+from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.torch.core.checks.step_responses import behaviours_of
+from gossip_hvd.torch.core.operations.compat import GradScaler
+from gossip_hvd.torch.large_batch import LARS
+
+SGD = partial(optim.SGD, lr=0.003, momentum=0.9)
+ADAMW = partial(optim.AdamW, lr=1e-4)
+SMALL, LARGE = (4, 2.0), (512, 0.1)
+"""The rows of a batch, and the noise of its labels."""
+
+
+class Run:
+    def __init__(self, make=ADAMW, batch=SMALL, clip=None, bias=False, **options):
+        torch.manual_seed(0)
+        self.model = nn.Sequential(nn.Linear(32, 64, bias), nn.Tanh(), nn.Linear(64, 8, bias))
+        self.truth, self.batch, self.clip = torch.randn(32, 8) / 6, batch, clip
+        self.start = self.weights()
+        named = self.model.named_parameters()
+        if options.get("recipe") != "sparse":  # The first line warns unless a method is named.
+            options.setdefault("method", "crossover")
+        self.optimizer = hvd.DistributedOptimizer(make(self.model.parameters()), named, **options)
+        self.gossip, self.batches, self.factors = self.optimizer.gossip, 0, []
+
+    def loss(self):
+        self.batches += 1
+        random = torch.Generator().manual_seed(1000 * self.batches + hvd.rank())
+        rows, noise = self.batch
+        inputs = torch.randn(rows, 32, generator=random)
+        labels = inputs @ self.truth + noise * torch.randn(rows, 8, generator=random)
+        return (self.model(inputs) - labels).square().mean()
+
+    def backward(self):
+        self.optimizer.zero_grad()
+        self.loss().backward()
+        if self.clip:
+            nn.utils.clip_grad_norm_(self.model.parameters(), self.clip)
+
+    def train(self, steps):
+        for _ in range(steps):
+            self.factors.append(self.gossip.lr_factor)
+            self.backward()
+            self.optimizer.step()
+        return self
+
+    def weights(self):
+        return parameters_to_vector(self.model.parameters()).detach().clone()
+
+    def distance(self):
+        hvd.average_parameters(self.model)
+        return float((self.weights() - self.start).norm())
+
+
+def moves_as_far(make, batch, clip=None, **options):
+    """How far the merged model moves in 60 steps, against all-reduce."""
+    ours = Run(make, batch, clip, **options).train(60).distance()
+    return ours / Run(make, batch, clip, method="allreduce").train(60).distance()
+
+
+@on_ranks([Job(4)])
+def test_adamw_moves_as_far_as_under_all_reduce_only_with_the_option(me: Rank) -> None:
+    assert moves_as_far(ADAMW, SMALL, lr_correction=False) < 0.6
+    assert 0.85 < moves_as_far(ADAMW, SMALL, lr_correction=True) < 1.15
+
+
+@pytest.mark.extended
+@on_ranks([Job(4)])
+def test_all_kinds_of_optimizers_move_as_far_as_under_all_reduce(me: Rank) -> None:
+    kinds = {
+        "clipped SGD": partial(SGD, lr=0.03),
+        "AdamW": ADAMW,
+        "RMSprop": partial(optim.RMSprop, lr=3e-5),
+        "Lion": partial(Lion, lr=3e-5),
+        "LAMB": partial(Lamb, lr=1e-3),
+        "LARS": partial(LARS, lr=0.05),
+    }
+    if has("torch", "2.9"):
+        kinds["Adafactor"] = partial(optim.Adafactor, lr=1e-3)
+        kinds["Muon"] = partial(optim.Muon, lr=1e-3, weight_decay=0)
+    for name, make in kinds.items():
+        for batch in SMALL, LARGE:
+            ratio = moves_as_far(
+                make, batch, 0.1 if "clipped" in name else None, lr_correction=True
+            )
+            assert 0.85 < ratio < 1.15, (name, batch, ratio)
+
+
+@pytest.mark.extended
+@on_ranks([Job(5, node_size=2), Job(4, sites="0,1;2;3")])
+def test_unequal_nodes_and_sites_move_about_as_far(me: Rank) -> None:
+    assert 0.85 < moves_as_far(ADAMW, SMALL, lr_correction=True) < 1.15
+
+
+@pytest.mark.extended
+@on_ranks([Job(3)])
+def test_all_ranks_have_one_factor_with_every_kind_of_method(me: Rank) -> None:
+    for options in (
+        {"recipe": "auto"},
+        {"timing": "delayed", "staleness": 2, "wire_dtype": "int4"},
+        {"method": "gossip_pga"},
+        {"method": "sgp", "timing": "delayed", "staleness": 1},
+        {"method": "local_sgd"},
+        {"method": "slowmo"},
+        {"method": "diloco"},
+    ):
+        factors = Run(lr_correction=True, **options).train(13).factors
+        assert me.gather(factors) == [factors] * 3, options
+        assert factors[-1] > 1.4, options
+
+
+@on_ranks([Job(2)])
+def test_plain_sgd_keeps_its_bits(me: Rank) -> None:
+    make = partial(SGD, weight_decay=0.1)
+    with_it, without = (Run(make, lr_correction=one).train(9) for one in (True, False))
+    assert with_it.factors == [1] * 9
+    assert torch.equal(with_it.weights(), without.weights())
+
+
+@on_ranks([Job(2)])
+def test_the_script_sees_its_own_rate_everywhere(me: Rank) -> None:
+    run, seen = Run(partial(ADAMW, weight_decay=0.25), lr_correction=True), []
+    schedule = optim.lr_scheduler.ExponentialLR(run.optimizer, 0.5)
+
+    def look(*_):
+        (group,) = run.optimizer.param_groups
+        seen.append((group["lr"], group["weight_decay"]))
+
+    run.optimizer.register_step_pre_hook(look)
+    run.optimizer.register_step_post_hook(look)
+    for step in range(8):
+        run.optimizer.step(lambda: (look(), run.backward()))
+        assert seen == [(1e-4 * 0.5**step, 0.25)] * 3
+        assert run.optimizer.state_dict()["param_groups"][0]["lr"] == 1e-4 * 0.5**step
+        schedule.step()
+        seen.clear()
+    assert run.gossip.lr_factor > 1.2
+
+
+@needs("torch", "2.1", "hooks of state_dict")
+@on_ranks([Job(2)])
+def test_a_step_that_raises_leaves_the_users_rate_in_the_state(me: Rank) -> None:
+    run = Run(lr_correction=True).train(6)
+    run.backward()
+    run.optimizer.state[run.model[0].weight]["exp_avg"] = torch.zeros(3)
+    with pytest.raises(RuntimeError):
+        run.optimizer.step()
+    assert run.optimizer.state_dict()["param_groups"][0]["lr"] == 1e-4
+
+
+@on_ranks([Job(2)])
+def test_weight_decay_stays_as_under_all_reduce(me: Rank) -> None:
+    run = Run(partial(ADAMW, lr=0.01, weight_decay=1.0), (4, 20.0), lr_correction=True)
+    run.model[0].register_forward_pre_hook(lambda _, x: x[0] * (torch.arange(32) > 0))
+    before = run.model[0].weight[:, 0].detach().clone()  # It gets no gradient.
+    assert run.train(12).factors[-1] > 1.2
+    assert torch.allclose(run.model[0].weight[:, 0], 0.99**12 * before, rtol=1e-5, atol=0)
+
+
+@on_ranks([Job(2)])
+def test_lars_steps_its_biases_with_the_users_rate(me: Rank) -> None:
+    run = Run(partial(LARS, lr=0.05, momentum=0.0), bias=True, lr_correction=True).train(8)
+    run.backward()
+    factor, (weight, bias) = run.gossip.lr_factor, run.model[2].parameters()
+    length = 0.0025 * 0.05 * weight.detach().norm()
+    run.optimizer.step()
+    assert factor > 1.2
+    assert torch.equal(run.optimizer.state[bias]["momentum_buffer"], 0.05 * bias.grad)
+    step = run.optimizer.state[weight]["momentum_buffer"]
+    assert float(step.norm()) == pytest.approx(factor * float(length), rel=1e-3)
+    assert [len(group["params"]) for group in run.optimizer.param_groups] == [4]
+
+
+@pytest.mark.large_model
+@on_ranks([Job(3)])
+def test_steps_still_overlap_with_backward_and_have_the_bits_of_blocking(me: Rank) -> None:
+    for make, timing in (ADAMW, "backward"), (partial(LARS, lr=0.05), "auto"):
+        early, blocking = (
+            Run(make, bias=True, lr_correction=True, timing=one).train(7)
+            for one in (timing, "blocking")
+        )
+        assert early.factors[-1] > 1.2
+        assert early.gossip._training.parameters.early.trust.regular >= 6
+        assert torch.equal(early.weights(), blocking.weights())
+
+
+@on_ranks([Job(3, node_size=2)])
+def test_a_resumed_job_has_the_same_bits(me: Rank) -> None:
+    whole = Run(lr_correction=True, timing="delayed").train(7)
+    parts = whole.model, whole.optimizer, whole.gossip
+    states = copy.deepcopy([part.state_dict() for part in parts])
+    whole.train(6)
+    resumed = Run(lr_correction=True, timing="delayed")
+    for part, state in zip((resumed.model, resumed.optimizer, resumed.gossip), states, strict=True):
+        part.load_state_dict(state)
+    resumed.batches = 7
+    assert resumed.train(6).factors == whole.factors[7:]
+    assert torch.equal(resumed.weights(), whole.weights())
+
+
+@on_ranks([Job(2)])
+def test_unfreezing_and_a_new_group_keep_the_factor(me: Rank) -> None:
+    run = Run(lambda parameters: ADAMW([*parameters][1:]), lr_correction=True).train(7)
+    run.optimizer.add_param_group({"params": [run.model[0].weight], "lr": 1e-3})
+    before, factor = run.model[0].weight.detach().clone(), run.gossip.lr_factor
+    run.train(1)
+    assert factor > 1.1
+    moved = (run.model[0].weight - before).detach().abs().max()  # Adam's first step is its rate.
+    assert float(moved) == pytest.approx(factor * 1e-3, rel=0.01)
+    assert min(run.train(5).factors[7:]) > 1.1
+
+
+@needs("torch", "2.3", "a loss scaler on the CPU")
+@on_ranks([Job(3)])
+def test_loss_scaling_accumulation_and_an_overflow_on_one_node(me: Rank) -> None:
+    for make, clip, is_corrected in (ADAMW, None, True), (SGD, 0.1, True), (SGD, 1e3, False):
+        run = Run(make, lr_correction=True, backward_passes_per_step=2)
+        scaler = GradScaler("cpu")
+        for step in range(1, 14):
+            run.optimizer.zero_grad()
+            overflows = step in (6, 7) and me.rank == 1
+            for _ in range(2):
+                scaler.scale(run.loss() * (torch.inf if overflows else 1)).backward()
+            if clip:
+                scaler.unscale_(run.optimizer)
+                nn.utils.clip_grad_norm_(run.model.parameters(), clip)
+            scaler.step(run.optimizer)
+            scaler.update()
+            run.factors.append(run.gossip.lr_factor)
+        assert me.gather(run.factors) == [run.factors] * 3
+        assert run.factors[7] == run.factors[5]
+        assert run.factors[-1] > 1.4 if is_corrected else run.factors == [1] * 13
+
+
+@on_ranks([Job(3)])
+def test_a_job_without_the_option_is_told_once(me: Rank) -> None:
+    with warned(me, "times shorter than with Horovod", "lr_correction=True"):
+        for _ in range(2):
+            Run().train(26)
+
+
+@on_ranks([Job(3)])
+def test_other_jobs_are_told_nothing(me: Rank) -> None:
+    with warned(me):
+        Run(lr_correction=False).train(26)
+        Run(SGD).train(26)
+        Run(batch=LARGE).train(26)
+        assert Run(method="allreduce", lr_correction=True).train(6).factors == [1] * 6
+
+
+@on_ranks([Job(2)])
+def test_where_it_has_no_effect_it_says_why(me: Rank) -> None:
+    with warned(me, "lr_correction has no effect", "a factor of its own"):
+        assert Run(recipe="sparse", lr_correction=True).train(6).factors == [1] * 6
+    with warned(me, "lr_correction has no effect with Rprop", "not proportional"):
+        assert Run(optim.Rprop, lr_correction=True).train(6).factors == [1] * 6
+
+
+def test_the_environment_sets_the_default(monkeypatch) -> None:
+    assert EngineOptions.take({}).lr_correction is None
+    monkeypatch.setenv("GOSSIP_HVD_LR_CORRECTION", "True")
+    assert EngineOptions.take({}).lr_correction is True
+    assert EngineOptions.take({"lr_correction": False}).lr_correction is False
+    with pytest.raises(ConfigError, match="expected True or False"):
+        EngineOptions.take({"lr_correction": 2.5})
+
+
+@pytest.mark.parametrize(
+    ("make", "normalization", "has_fixed_length", "divides_decay"),
+    [
+        (optim.ASGD, 0, False, True),
+        (optim.Adam, 1, False, False),
+        (optim.AdamW, 1, False, True),
+        (partial(optim.Adam, eps=1.0), 0, False, True),
+        (optim.NAdam, 1, False, False),
+        (partial(optim.RMSprop, momentum=0.9), 1, False, False),
+        (LARS, 1, False, False),
+        (Lion, 1, True, True),
+        (Lamb, 1, True, True),
+        *[(getattr(optim, "Muon", None), 1, True, True)] * has("torch", "2.9"),
+    ],
+)
+def test_a_rehearsal_finds_how_an_optimizer_steps(
+    make, normalization, has_fixed_length, divides_decay
+) -> None:
+    optimizer = make([nn.Parameter(torch.ones(3, 3))], lr=0.1)
+    (found,) = behaviours_of(optimizer, for_correction=True).values()
+    assert found.response.normalization_at(1e-3) == normalization
+    assert (found.response.has_fixed_length, found.divides_decay) == (
+        has_fixed_length,
+        divides_decay,
+    )
+    assert not optimizer.state
