@@ -1,4 +1,4 @@
-"""Trains one model over an emulated slow link, by all-reduce in fp16 and by ``recipe="auto"``.
+"""Trains one model over an emulated slow link, by all-reduce in fp16 and with README's options.
 
 ``make demo`` runs it with ``torch_digits.py``, and ``make demo-keras`` with ``keras_digits.py``.
 Four ranks of this machine are four nodes. It prints the time and the final accuracy of both runs,
@@ -42,10 +42,10 @@ PLOT = Path(__file__).resolve().parents[1] / "build" / "demo.png"
 RANKS = 4
 EPOCHS = 7
 MEGABITS, ROUND_TRIP = 10, 1
-EXACT, ADVICE = "all-reduce in fp16", 'recipe="auto"'
+EXACT, ADVICE = "all-reduce in fp16", 'recipe="auto", lr_correction=True'
 WAYS = {
     EXACT: ["--method", "allreduce", "--timing", "backward", "--fp16"],
-    ADVICE: ["--recipe", "auto"],
+    ADVICE: ["--recipe", "auto", "--lr-correction"],
 }
 LEAST_ACCURACY = 0.97
 LARGEST_LOSS = 0.02
@@ -84,7 +84,9 @@ def main() -> int:
     console = Console()
     console.print(
         f"{RANKS} nodes learn to read handwritten digits over an EMULATED link of {MEGABITS} "
-        f"Mbit/s and {ROUND_TRIP} ms, for {EPOCHS} epochs. The training takes about a minute.",
+        f"Mbit/s and {ROUND_TRIP} ms, for {EPOCHS} epochs. The training takes about a minute. "
+        "The baseline is gossip_hvd's own all-reduce, which sends Horovod's bytes. README's tables "
+        "have more nodes and a slower link, and so larger speed-ups.",
         highlight=False,
     )
     try:
@@ -101,7 +103,7 @@ def main() -> int:
         f"{summary(found)} The plot: {PLOT}\n\n"
         "To try your own script on this link:\n. .venv/bin/activate\n"
         f"GOSSIP_HVD_EMULATE_LINK={MEGABITS}mbit,{ROUND_TRIP}ms GOSSIP_HVD_RECIPE=auto "
-        "horovodrun -np 4 python train.py\n",
+        "GOSSIP_HVD_LR_CORRECTION=on horovodrun -np 4 python train.py\n",
         highlight=False,
         soft_wrap=True,  # A command that is broken into lines cannot be pasted.
     )

@@ -131,6 +131,8 @@ def gossip_options(args: argparse.Namespace, warm_up: int, of_paper: bool = True
         options = method_options(args.method, args.period, warm_up)
     else:
         options = {"method": args.method}
+    if of_paper and not args.recipe:  # A paper's learning rate was tuned under gossip.
+        options["lr_correction"] = False
     return options | ({"seed": args.seed} if args.seed else {})
 
 

@@ -27,6 +27,12 @@ def options(description: str, epochs: int, *, curve: bool = False) -> argparse.A
     )
     parser.add_argument("--wire-dtype", help="quantize what gossip sends: int8, int4, bfloat16")
     parser.add_argument("--recipe", help="auto: the job chooses its timing and its bits")
+    parser.add_argument(
+        "--lr-correction",
+        action="store_const",
+        const=True,
+        help="give the steps the length that they have under all-reduce",
+    )
     parser.add_argument("--scope", help="the ranks in one Horovod: node (the default) or world")
     parser.add_argument(
         "--node-size", type=int, help="number of ranks of a node (by default those of a machine)"
@@ -47,7 +53,7 @@ def options(description: str, epochs: int, *, curve: bool = False) -> argparse.A
 def chosen(args: argparse.Namespace, seed: int) -> dict[str, Any]:
     """Return arguments of ``DistributedOptimizer``: the seed, and the options that were given."""
     given = {"method": args.method, "timing": _timing(args), "wire_dtype": args.wire_dtype}
-    given["recipe"] = args.recipe
+    given |= {"recipe": args.recipe, "lr_correction": args.lr_correction}
     return {"seed": seed, **{name: value for name, value in given.items() if value is not None}}
 
 
