@@ -1,0 +1,31 @@
+"""The benchmark of a model of real size has that size, and pairs its blocks of steps."""
+
+from __future__ import annotations
+
+import math
+
+from benchmarks.real_size import comparison
+from benchmarks.real_size.rows import ALONE, AUTO, HOROVOD
+from benchmarks.real_size.shapes import NOISE, resnet_50
+
+
+def test_the_model_has_the_tensors_of_resnet_50():
+    sizes = [math.prod(shape) for block in resnet_50() for shape in block]
+    assert (len(sizes), sum(sizes)) == (161, 25_557_032)
+    assert max(sizes) < NOISE
+
+
+def test_a_row_has_the_slowest_rank_of_each_turn(monkeypatch):
+    def blocks(*seconds):
+        return [{"step": one, "cpu": 0.1} for one in seconds]
+
+    def in_turns(entries, timeout):
+        assert [(bench.rate, bench.compute) for bench, _ in entries] == [("250mbit", 0.72)] * 2
+        horovod = {HOROVOD: blocks(4, 6), ALONE: blocks(1, 1)}
+        return [[horovod], [{AUTO: blocks(2, 1)}, {AUTO: blocks(1, 3)}]]
+
+    monkeypatch.setattr(comparison, "in_turns", in_turns)
+    monkeypatch.setattr(comparison.compiled, "status", str)
+    row = comparison.measure("eight")
+    assert row[AUTO] == blocks(2, 3)
+    assert comparison.table([row]).splitlines()[-1].split(" | ")[-1].startswith("**2.00")
