@@ -32,7 +32,7 @@ PROGRAM = ROOT / "tests" / "gpu" / "counts.py"
 COPIED = {"default": (1, 2), "accurate": (1, 1)}
 """Shards that go to the host, and that come back."""
 
-QUANTIZED = {"int8": 2.3, "int4": 1.3}
+QUANTIZED = {"int8": 2.5, "int4": 1.3}
 """Bytes for each weight in both directions together, with the rows that are sent again."""
 
 
