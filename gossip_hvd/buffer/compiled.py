@@ -20,7 +20,10 @@ from pathlib import Path
 
 log = logging.getLogger("gossip_hvd")
 
-FLAGS = ("-O3", "-fno-fast-math", "-fno-unsafe-math-optimizations", "-ffp-contract=off", "-fPIC")
+FLAGS = (
+    *("-O3", "-fno-fast-math", "-fno-unsafe-math-optimizations", "-ffp-contract=off", "-fPIC"),
+    "-fno-math-errno",  # It changes no value, and lets a loop with a square root use vectors.
+)
 """Every operation is rounded by itself and in the written order, as in NumPy. Some compilers,
 such as Intel's, use fast-math unless they are told not to."""
 

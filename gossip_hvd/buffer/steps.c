@@ -72,6 +72,23 @@ WITH_FMA void gossip_adam(BUCKET, float scale, float decay, float kept, float re
     }
 }
 
+/* Both in one pass, for PyTorch's fused kernel, whose square root is that of IEEE 754. */
+WITH_FMA void gossip_fused_adam(BUCKET, float scale, float decay, float beta2, float rest2,
+                                float amsgrad, float least, float kept, float rest1, float bias2,
+                                float eps, float rate) {
+    float g[BLOCK], v[BLOCK];
+    BLOCKS {
+        EACH g[j] = gradient[i] * scale;
+        if (decay) EACH g[j] = fmaf(p.x[i], decay, g[j]);
+        EACH v[j] = fmaf(rest2 * g[j], g[j], p.v[i] * beta2);
+        if (amsgrad) EACH v[j] = p.largest[i] > v[j] ? p.largest[i] : v[j];
+        EACH v[j] = __builtin_sqrtf(least > v[j] ? least : v[j]);
+        if (rest1 < 0.5f) EACH g[j] = fmaf(rest1, g[j] - p.m[i], p.m[i]);
+        else EACH g[j] = fmaf(rest1 - 1, g[j] - p.m[i], g[j]);
+        EACH out[j] = p.x[i] * kept + -rate * g[j] / (v[j] / bias2 + eps);
+    }
+}
+
 /* The squared norm of each array, summed in double precision. */
 WITH_FMA void gossip_squares(long count, const float *const *arrays, const long *sizes,
                              double *out) {

@@ -22,7 +22,13 @@ PLAIN = [
     (AdamW, {"foreach": True}),
     (AdamW, {"eps": 1e-20}),
 ]
-OTHERS = [(Adam, {"lr": torch.tensor(0.01)}), (AdamW, {"fused": True}), (SGD, {"fused": True})]
+OTHERS = [
+    (Adam, {"lr": torch.tensor(0.01)}),
+    (Adam, {"fused": True, "weight_decay": 0.1, "amsgrad": True}),
+    (AdamW, {"fused": True}),
+    (SGD, {"fused": True}),
+    (SGD, {"fused": True, "momentum": 0.9}),
+]
 
 
 def predict_steps(kind, options, scale=1.0, dtype=torch.float32, size=2311):
@@ -63,7 +69,8 @@ def test_usual_optimizers_are_predicted_by_the_c_loops(kind, options, scale):
 def test_other_kernels_are_predicted_too(kind, options):
     if torch.__version__ < "2.4":
         pytest.skip("this PyTorch has no fused optimizers for the CPU")
-    predict_steps(kind, options)
+    is_compiled = predict_steps(kind, options)
+    assert is_compiled == ("fused" in options) or torch.__version__ < "2.13"
 
 
 @pytest.mark.parametrize("size", [1, 63, 64, 65, 256])

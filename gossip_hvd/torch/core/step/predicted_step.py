@@ -13,7 +13,7 @@ import inspect
 import math
 from array import array
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
 from pathlib import Path
@@ -28,6 +28,9 @@ from gossip_hvd.torch.core.operations.precision import host_float64
 
 TRIED = 1021
 """Values of a trial: many vectors of the processor, and a remainder."""
+
+VECTOR = 16
+"""A fused kernel rounds otherwise in a tensor's last values, which fill no vector of this size."""
 
 NUMBERS, FACTORS = ("lr", "weight_decay", "momentum", "dampening", "eps"), (0.3, 0.7)
 """With these values every rounding shows in the result; ``lerp`` has another form above 0.5."""
@@ -256,7 +259,7 @@ class PredictedStep:
         self, runs: Sequence[Run], gradients: Gradients, scale: float, out: torch.Tensor
     ) -> None:
         """Run the C loops."""
-        after_root = []
+        after_root, fused = [], []
         for run in runs:
             _, state, group = run.trained[0]
             addresses = addresses_of(map(gradients.__getitem__, run.places))
@@ -272,13 +275,31 @@ class PredictedStep:
                 kept, decay = 1 - lr * decay, 0
             bias2 = (1 - beta2**step) ** 0.5
             least = TINY if group["eps"] * bias2 >= HIDES_TINY else 0
-            _library().gossip_variance(*bucket, c, decay, beta2, 1 - beta2, group["amsgrad"], least)
+            variance = *bucket, c, decay, beta2, 1 - beta2, group["amsgrad"], least
             how = 1 - beta1, bias2, group["eps"], lr / (1 - beta1**step)
-            after_root.append((*bucket, c, decay, kept, *how))
+            if group.get("fused"):
+                fused.append((*variance, kept, *how))
+            else:
+                _library().gossip_variance(*variance)
+                after_root.append((*bucket, c, decay, kept, *how))
         if after_root:
             out.sqrt_()
         for arguments in after_root:
             _library().gossip_adam(*arguments)
+        for arguments in fused:  # The root above is taken of all places.
+            _library().gossip_fused_adam(*arguments)
+        if remainders := [copy for run in runs for copy in _remainders(run, gradients, out)]:
+            self.in_place(remainders, scale)
+
+
+def _remainders(run: Run, gradients: Gradients, out: torch.Tensor) -> Iterator[Inputs]:
+    """Yield copies of the values that the loops do not round as a fused kernel does."""
+    if not run.trained[0].group.get("fused"):
+        return
+    for (i, (first, count, at)), one in zip(run.places.items(), run.trained, strict=True):
+        if left := count % VECTOR:
+            inputs = one.inputs(gradients[i], first + count - left, left)
+            yield inputs.copied(out[at + count - left : at + count])
 
 
 def addresses_of(tensors: Iterable[torch.Tensor]) -> bytes:
@@ -320,6 +341,7 @@ def _library() -> Any:
     if library is None or not library.gossip_usable():
         return None
     arrays = [ctypes.c_long, *[ctypes.c_void_p] * 3]
-    for name, numbers in {"sgd": 6, "variance": 6, "adam": 7, "squares": 0}.items():
+    floats = {"sgd": 6, "variance": 6, "adam": 7, "fused_adam": 11, "squares": 0}
+    for name, numbers in floats.items():
         getattr(library, f"gossip_{name}").argtypes = arrays + [ctypes.c_float] * numbers
     return library
