@@ -7,7 +7,6 @@
 #SBATCH --job-name=gossip
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=2
-#SBATCH --mincpus=8
 #SBATCH --time=01:00:00
 
 # Hosts and ranks are Slurm's, and MPI chooses the network. For InfiniBand, see docs/reference/clusters.md.

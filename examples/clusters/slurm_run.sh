@@ -9,7 +9,6 @@
 #SBATCH --job-name=gossip
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=1
-#SBATCH --mincpus=8
 #SBATCH --time=01:00:00
 
 if ((SLURM_CPUS_ON_NODE == 1)); then
