@@ -39,7 +39,7 @@ PAPERS = dict.fromkeys(("gossip_aga", "gasloc"), "†") | dict.fromkeys(
 BANDS = {
     "allreduce": (0.3, "none"),
     "accurate": (1.5, "processor time; no measured loss of accuracy"),
-    "int4": (4.5, "processor time; no measured loss of accuracy against the default"),
+    "int4": (3, "processor time; no measured loss of accuracy against the default"),
     "sparse": (
         math.inf,
         "[more steps](results.md#the-sparse-recipe), most of all with many nodes or tiny batches",
@@ -77,7 +77,7 @@ NOTES = (
     "blocking timing. † The rule could not be compared with the paper. ‡ The rule follows the "
     "authors' code or slides, because the paper's full text could not be read.\n\n"
     "Under PyTorch, *backward* timing of gossip is the default for SGD, Adam and AdamW, and "
-    "[an option](pytorch.md#overlap-with-backward) for LARS, LAMB and others. Where "
+    "on the CPU [an option](pytorch.md#overlap-with-backward) for LARS, LAMB and others. Where "
     "the table says *blocks*, the job uses blocking timing. Keras has "
     "[its own conditions](keras.md#overlap-with-backward). *No effect* "
     "means that the option is accepted, with a warning. *Tape* is TensorFlow's "
@@ -102,7 +102,7 @@ def choices() -> str:
         rows.append((band, KEEP if name == "allreduce" else _typed(row), row.speed, cost))
     late = by_name["one-peer-delayed"]
     rows.insert(1, (LATE, _typed(late), late.speed, LATE_COST))
-    table = markdown(("transfer ÷ compute", "what to type", "gain", "cost"), rows)
+    table = markdown(("transfer ÷ compute", "what to type", "speed-up", "cost"), rows)
     return f"{table}\n{DEFAULT}\n\n{LEGEND}\n"
 
 

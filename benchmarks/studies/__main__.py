@@ -5,7 +5,7 @@ python -m benchmarks.studies run scaling --at-once 2   # makes the runs that are
 python -m benchmarks.studies run                       # all simulated studies: many hours
 python -m benchmarks.studies run losses                # real ranks: needs an idle machine
 python -m benchmarks.studies table scaling             # prints all scores of a study
-python -m benchmarks.studies page                      # writes README.md and its pictures
+python -m benchmarks.studies page                      # writes README.md, plots, a table of Results
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import argparse
 from collections import ChainMap
 from collections.abc import Mapping
 
-from benchmarks.studies import page
+from benchmarks.studies import lr_correction, page
 from benchmarks.studies.accurate import ACCURATE, ACCURATE_BATCHES, ACCURATE_TEXT, OUTER, PRETRAINED
 from benchmarks.studies.adamw import (
     ACCURATE_ADAMW,
@@ -44,7 +44,7 @@ from benchmarks.studies.text import TEXT
 from benchmarks.studies.timings import TIMINGS
 from benchmarks.studies.transient import TRANSIENT
 from benchmarks.studies.unequal_speeds import SPEEDS_IMAGES, SPEEDS_TEXT
-from tools.tables import markdown
+from tools.tables import markdown, outdated
 
 STUDIES: Mapping[str, Study] = {
     "accurate": ACCURATE,
@@ -58,6 +58,7 @@ STUDIES: Mapping[str, Study] = {
     "outer": OUTER,
     "outer_tuned": OUTER_TUNED,
     "outer_long": OUTER_LONG,
+    **lr_correction.STUDIES,
     "machines_text": SCALING_TEXT,
     "machines_images": SCALING_IMAGES,
     "machines_pretrained": SCALING_PRETRAINED,
@@ -103,6 +104,8 @@ def main() -> None:
     results = {name: Results(FOLDER / f"{name}.json") for name in STUDIES}
     if given.command == "page":
         page.write(STUDIES, results)
+        for path, text in outdated(lr_correction.TABLES).items():
+            path.write_text(text, encoding="utf-8")
     for name in given.studies or STUDIES:
         study, found = STUDIES[name], results[name]
         if given.command == "list":

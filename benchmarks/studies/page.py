@@ -16,6 +16,9 @@ QUESTIONS = {
     "Do the claims of Crossover-SGD hold?": "scaling large_batches",
     "Do the claims of Gossip-PGA and -AGA hold?": "transient",
     "Do the claims of GossipGraD hold?": "gossipgrad contraction",
+    "Does Horovod's learning rate suit gossip?": (
+        "correction_pretrained correction_text correction_sgd"
+    ),
     "What do delay and quantization cost gossip?": "backward backward_text timings text",
     "What do the options against late machines cost?": "stragglers",
     "Can gossip match all-reduce on 64 nodes?": "recipe",

@@ -33,13 +33,22 @@ class GossipSteps(NamedTuple):
 
 
 GOSSIP_STEPS = {
-    OptimizerKind.SGD: GossipSteps(undelayed={2: 1.0}, delayed={2: 1.0, 4: 1.1}),
-    OptimizerKind.ADAPTIVE: GossipSteps(undelayed={2: 1.0}, delayed={2: 1.0, 4: 1.1}),
-    OptimizerKind.CORRECTED: GossipSteps(undelayed={2: 1.0}, delayed={2: 1.0, 4: 1.1}),
+    OptimizerKind.SGD: GossipSteps(
+        undelayed={2: 1.0, 4: 1.04, 8: 1.07, 16: 1.18},
+        delayed={2: 1.0, 4: 1.08, 8: 1.16, 16: 1.34},
+    ),
+    OptimizerKind.ADAPTIVE: GossipSteps(
+        undelayed={1: 1.0, 4: 1.28, 8: 1.59, 16: 2.13},
+        delayed={1: 1.0, 4: 1.29, 8: 1.61, 16: 2.17},
+    ),
+    OptimizerKind.CORRECTED: GossipSteps(
+        undelayed={2: 1.0, 4: 1.03, 8: 1.09, 16: 1.26},
+        delayed={2: 1.0, 4: 1.05, 8: 1.15, 16: 1.40},
+    ),
 }
-"""Two nodes were not measured, and nothing is counted for them. On four, the higher loss of delayed
-gossip in the study ``text`` is converted into steps, by the loss that further steps gain for the
-same model in ``machines_text``."""
+"""The means over the tasks and learning rates of the ``correction_*`` studies. Two nodes were not
+measured. A round gives them their exact mean, so only an adaptive optimizer's shorter steps count.
+"""
 
 ONE_PEER_STEPS = {2: 1.0, 16: 1.02}
 """A further factor for ``segments="one"``, from the study ``stragglers``."""

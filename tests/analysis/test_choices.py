@@ -11,7 +11,7 @@ import pytest
 import tables
 
 from benchmarks.race.saving import load
-from benchmarks.studies import sparse_scaling, stragglers
+from benchmarks.studies import lr_correction, sparse_scaling, stragglers
 from gossip_hvd.adapter import options
 from gossip_hvd.adapter.effects import of_rounds
 from gossip_hvd.analysis.costs.advice import among
@@ -49,7 +49,6 @@ from gossip_hvd.tuning.steps_needed import (
     GossipSteps,
     OptimizerKind,
     gossip_steps,
-    multiple_on,
 )
 
 DELAYED_STEPS = GOSSIP_STEPS[OptimizerKind.SGD].delayed
@@ -107,7 +106,7 @@ def test_plan_tells_a_script_on_a_fast_link_of_auto_and_not_of_the_sparse_recipe
     asked = f"plan --model-mb 100 --compute-ms 160 --bandwidth 10gbit {more}"
     assert main(asked.split()) == 0
     text = " ".join(capsys.readouterr().out.split())
-    assert "recipe='auto' should choose the default options." in text
+    assert "recipe='auto' should choose " in text
     assert "recipe='sparse'" not in text
 
 
@@ -220,19 +219,11 @@ def test_the_assumed_multiples_of_steps_are_the_measured_ones() -> None:
         assert STEPS_ALONE[nodes] == pytest.approx(mean(alone), abs=0.06)
 
 
-def test_the_steps_of_delayed_gossip_follow_from_its_loss_on_text() -> None:
-    text, scaling = load("studies/text"), load("studies/machines_text")
-
-    def loss_with(words: str) -> float:
-        keys = [key for key in text if f"{words} --rate 0.016 --seed " in key]
-        losses = [text[key]["merged_loss"][-1] for key in keys if int(key.split()[-1]) < 10]
-        assert len(losses) == 10
-        return fmean(losses)
-
-    behind = loss_with("--timing awc --wire-dtype int8") - loss_with("--method allreduce")
-    study, rule = sparse_scaling.SCALING_TEXT, sparse_scaling.SPARSE
-    gain = study._mean(scaling, rule, 4) - study._mean(scaling, rule, 4, 1.2)
-    assert DELAYED_STEPS[4] == round(1.2 ** (behind / gain), 1)
+@pytest.mark.parametrize("kind", OptimizerKind)
+def test_the_steps_of_gossip_are_the_measured_ones(kind: OptimizerKind) -> None:
+    for timing, counted in zip(lr_correction.TIMINGS, GOSSIP_STEPS[kind], strict=True):
+        for nodes in lr_correction.NODES:
+            assert counted[nodes] == round(lr_correction.mean_steps(kind, nodes, timing), 2)
 
 
 def test_the_steps_of_one_peer_are_the_measured_ones() -> None:
@@ -242,8 +233,9 @@ def test_the_steps_of_one_peer_are_the_measured_ones() -> None:
         for name in (stragglers.ONE_PEER, stragglers.DELAYED, stragglers.BOTH)
     )
     assert ONE_PEER_STEPS[16] == round(one, 2)
-    assert delayed <= multiple_on(DELAYED_STEPS, 16) + 0.005
-    assert both <= gossip_steps(16, OptimizerKind.SGD, delayed=True, one_peer=True)
+    default = GOSSIP_STEPS[OptimizerKind.SGD].undelayed[16]  # That study compares with it.
+    assert default * delayed <= DELAYED_STEPS[16]
+    assert default * both <= gossip_steps(16, OptimizerKind.SGD, delayed=True, one_peer=True)
 
 
 @pytest.mark.parametrize(

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import math
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
-from benchmarks.studies import page
+from benchmarks.studies import lr_correction, page
 from benchmarks.studies.__main__ import STUDIES
 from benchmarks.studies.claims import Interval, student
 from benchmarks.studies.contraction import GRAPHS, Contraction
@@ -21,6 +22,7 @@ from benchmarks.studies.sparse_rivals import PowerSGD, SparseLoCo
 from benchmarks.studies.sparse_scaling import SCALING_TEXT
 from gossip_hvd.analysis.simulation.optimizers import SGD
 from gossip_hvd.cli import main
+from tools.tables import outdated
 
 
 @pytest.mark.parametrize("best", [-3, 0, 5])
@@ -181,6 +183,24 @@ def test_the_page_shows_the_current_results() -> None:
     """If this fails, run ``python -m benchmarks.studies page``."""
     results = {name: Results(FOLDER / f"{name}.json") for name in STUDIES}
     assert page.PAGE.read_text() == page.text(STUDIES, results)
+
+
+def test_results_shows_the_stored_runs_of_lr_correction() -> None:
+    """If this fails, run ``python -m benchmarks.studies page``."""
+    assert not outdated(lr_correction.TABLES)
+
+
+def test_the_study_of_lr_correction_tunes_the_rate_and_interpolates_the_steps() -> None:
+    study, found = lr_correction.CORRECTION_TEXT, {}
+    while keys := study.wanted(found):
+        run = json.loads(keys[0])
+        wasted = 1.0 if run["nodes"] == 1 else 1.1 if run["lr_correction"] else 2.0
+        mistuned = abs(math.log(run["rate"] / 8e-3))
+        found[keys[0]] = {"loss": 9 + mistuned - math.log(run["steps"] / wasted)}
+    assert study.best_rate(found) == 8e-3
+    for cell in study.cells:
+        expected = 1.1 if cell.corrected else 2.0
+        assert study.steps_needed(found, cell) == pytest.approx(expected, rel=0.01)
 
 
 def test_every_study_answers_one_question_and_says_if_seeds_were_added() -> None:

@@ -75,7 +75,7 @@ def test_only_timings_of_the_method_are_candidates():
 def test_a_delay_must_pay_for_the_further_steps_of_its_optimizer(monkeypatch):
     asked, model = ExchangeConfig("auto", None), StepModel(1.0, 0.12)
     assert chosen(model, asked) == ("delayed", None)
-    assert chosen(model._replace(nodes=4), asked) == ("backward", None)
+    assert chosen(model._replace(nodes=16), asked) == ("backward", None)
     monkeypatch.setitem(GOSSIP_STEPS, OptimizerKind.ADAPTIVE, GossipSteps({2: 1.0}, {2: 1.2}))
     assert chosen(model._replace(optimizer=OptimizerKind.ADAPTIVE), asked) == ("backward", None)
 
