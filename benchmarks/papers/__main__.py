@@ -1,7 +1,7 @@
-"""Trains a small ResNet by Horovod and by gossip_hvd, on simulated hosts; needs root.
+"""Trains small models by Horovod and by gossip_hvd, on simulated hosts; needs root.
 
     python -m benchmarks.papers                      # about three hours on two idle cores
-    python -m benchmarks.papers --parts slow_link    # one of the three comparisons
+    python -m benchmarks.papers --parts slow_link    # one of the comparisons
     python -m benchmarks.papers --save               # on a clean commit; rewrites the pages
     python -m benchmarks.papers --trial SGP steps=100 megabits=20    # one run with the seed 0
 
@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 from typing import get_type_hints
 
-from benchmarks.papers import late_machines, methods, slow_link
+from benchmarks.papers import fine_tuning, late_machines, methods, slow_link
 from benchmarks.papers.cases import SAVED, Case, read_runs
 from benchmarks.papers.entrants import ENTRANTS
 from benchmarks.papers.launch import launch, measure
@@ -23,9 +23,14 @@ from benchmarks.race.saving import ROOT, about
 from benchmarks.testbed import exit_on_sigterm, refusal
 from tools.tables import Tables, outdated
 
-PARTS = {"slow_link": slow_link, "late_machines": late_machines, "methods": methods}
+PARTS = {
+    "slow_link": slow_link,
+    "fine_tuning": fine_tuning,
+    "late_machines": late_machines,
+    "methods": methods,
+}
 
-TABLES: Tables = slow_link.TABLES | late_machines.TABLES | methods.TABLES
+TABLES: Tables = {name: table for part in PARTS.values() for name, table in part.TABLES.items()}
 
 
 def plot() -> None:

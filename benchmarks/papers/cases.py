@@ -34,7 +34,8 @@ class Case(NamedTuple):
         ranks: of the job.
         sleep: seconds to which forward and backward are stretched; see ``Stretch``.
         delays: a pattern of ``benchmarks.delays``, by which the sleep is multiplied.
-        task: "images" for the ResNet, "perceptron" for a cheaper model of them, or "text".
+        task: "images" for the ResNet, "perceptron" for a cheaper model of them, "text" for a
+            transformer that learns from scratch, or "bert" for a pretrained one.
     """
 
     entrant: str
@@ -59,7 +60,7 @@ class Case(NamedTuple):
     @property
     def data(self) -> str:
         """The name of the data set."""
-        return "text" if self.task == "text" else "images"
+        return {"text": "text", "bert": "docstrings"}.get(self.task, "images")
 
     @property
     def sleeps(self) -> np.ndarray:

@@ -19,6 +19,13 @@ PERCEPTRON_RATE = 0.05
 MODEL_BYTES = 4 * 78_394
 """One float32 copy of the ResNet's weights."""
 
+BERT_WEIGHTS = DATA / "docstrings" / "weights.npz"
+"""The pretrained weights, with the embeddings of the data's tokens only."""
+
+BERT_VOCABULARY = DATA / "docstrings" / "vocabulary.npy"
+BERT_BYTES = 4 * 673_505
+BERT_BATCH, BERT_RATE, BERT_DECAY = 4, 2e-4, 0.01
+
 HOROVOD, OURS, DDP = "horovod.torch", "gossip_hvd.torch", "torch.distributed"
 HOROVOD_KERAS, OURS_KERAS = "horovod.tensorflow", "gossip_hvd.keras"
 
@@ -66,6 +73,8 @@ METHODS = {
 """The methods of the papers, and Horovod with equal bits."""
 
 AUTO, INT4 = '`recipe="auto"`', '`wire_dtype="int4"`'
+CORRECTED = '`recipe="auto", lr_correction=True`'
+CORRECTED_INT4 = '`timing="delayed", wire_dtype="int4", lr_correction=True`'
 POWERSGD = {f"PowerSGD, rank {rank}": Entrant(DDP, {"rank": rank}) for rank in (2, 4, 8)}
 
 ENTRANTS = {
@@ -73,6 +82,11 @@ ENTRANTS = {
     **POWERSGD,
     AUTO: Entrant(OURS, {"recipe": "auto"}),
     INT4: Entrant(OURS, {"wire_dtype": "int4"}),
+    CORRECTED: Entrant(OURS, {"recipe": "auto", "lr_correction": True}),
+    CORRECTED_INT4: Entrant(
+        OURS, {"timing": "delayed", "wire_dtype": "int4", "lr_correction": True}
+    ),
+    f"Keras: {CORRECTED}": Entrant(OURS_KERAS, {"recipe": "auto", "lr_correction": True}),
     "Keras: Horovod": Entrant(HOROVOD_KERAS),
     "Keras: Horovod, fp16": Entrant(HOROVOD_KERAS, {"compression": "fp16"}),
     f"Keras: {AUTO}": Entrant(OURS_KERAS, {"recipe": "auto"}),

@@ -11,7 +11,15 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.papers.cases import Case, read_runs
-from benchmarks.papers.entrants import ARRAYS, DATA, ENTRANTS, HOROVOD_KERAS, OURS_KERAS
+from benchmarks.papers.entrants import (
+    ARRAYS,
+    BERT_VOCABULARY,
+    BERT_WEIGHTS,
+    DATA,
+    ENTRANTS,
+    HOROVOD_KERAS,
+    OURS_KERAS,
+)
 from benchmarks.papers.links import HOSTS, frames_of, rate_of
 from benchmarks.race.contenders import TUNED, Contender
 from benchmarks.race.launch import environment_of, horovodrun
@@ -19,9 +27,8 @@ from benchmarks.race.saving import ROOT, about
 from benchmarks.testbed import Testbed
 from gossip_hvd.analysis.simulation.problems.fashion import fashion_samples
 from gossip_hvd.analysis.simulation.problems.library import library_samples
+from gossip_hvd.analysis.simulation.problems.samples import Samples
 from gossip_hvd.buffer import compiled
-
-SAMPLES = {"images": fashion_samples, "text": library_samples}
 
 CYCLE = {"HOROVOD_CYCLE_TIME": "5"}
 """Milliseconds between two negotiations of Horovod, in runs that sleep. With the default of 1 they
@@ -33,6 +40,27 @@ RING = {
 }
 """Makes Open MPI's all-reduce a ring, as NCCL's is. With its own choice for so small a model,
 Horovod's step on the slow link takes a third longer."""
+
+OFFLINE = {
+    "HF_HUB_OFFLINE": "1",
+    "HF_HUB_DISABLE_PROGRESS_BARS": "1",
+    "TRANSFORMERS_VERBOSITY": "error",
+}
+"""The hosts reach no model hub, so they read BERT from the cache, and without a report each."""
+
+
+def prepare_bert() -> Samples:
+    """Download the pretrained model, save what the ranks need of it, and return its samples."""
+    from benchmarks.studies.bert import Guesser, docstrings
+
+    samples, vocabulary = docstrings()
+    np.save(BERT_VOCABULARY, vocabulary)
+    weights = Guesser(vocabulary).state_dict()
+    np.savez(BERT_WEIGHTS, **{name: values.numpy() for name, values in weights.items()})
+    return samples
+
+
+SAMPLES = {"images": fashion_samples, "text": library_samples, "docstrings": prepare_bert}
 
 
 def save_samples(data: str) -> None:
@@ -60,6 +88,7 @@ def launch(cases: Sequence[Case], file: Path) -> None:
         variables |= CYCLE
     if not entrant.gossips and case.sleep and case.megabits:
         variables |= RING
+    variables |= OFFLINE
     hosts = case.ranks // entrant.node_size if case.megabits else 1
     if not case.megabits:
         variables["GOSSIP_HVD_NODE_SIZE"] = f"{entrant.node_size}"

@@ -1,4 +1,4 @@
-"""What PyTorch's entrants train: a ResNet or a perceptron on images, and a transformer on text."""
+"""What PyTorch's entrants train: a ResNet or a perceptron on images, and two transformers."""
 
 from __future__ import annotations
 
@@ -6,10 +6,21 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
-from benchmarks.papers.entrants import BATCH, LEARNING_RATE, MOMENTUM, PERCEPTRON_RATE, WEIGHT_DECAY
+from benchmarks.papers.entrants import (
+    BATCH,
+    BERT_BATCH,
+    BERT_DECAY,
+    BERT_RATE,
+    BERT_VOCABULARY,
+    LEARNING_RATE,
+    MOMENTUM,
+    PERCEPTRON_RATE,
+    WEIGHT_DECAY,
+)
 from gossip_hvd.torch.problems.transformer import Transformer
 
 
@@ -56,8 +67,18 @@ def perceptron() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(784, 48), *blocks, nn.ReLU(), nn.Linear(48, 10))
 
 
+def bert() -> nn.Module:
+    """Return the pretrained BERT; only this needs the extra ``transformers``."""
+    from benchmarks.studies.bert import Guesser
+
+    return Guesser(np.load(BERT_VOCABULARY))
+
+
 def stretched_layers(model: nn.Module) -> list[nn.Module]:
-    """Return the eight layers of the ResNet or the perceptron that sleep before backward."""
+    """Return the eight layers that sleep before their backward."""
+    named = dict(model.named_modules())
+    if "bert" in named:
+        return [named["bert.embeddings"], *(named[key] for key in named if key.endswith("dense"))]
     convolutions = [one for one in model.modules() if isinstance(one, nn.Conv2d)]
     linear = [one for one in model.modules() if isinstance(one, nn.Linear)]
     return [*(one for one in convolutions if one.kernel_size != (1, 1)), *linear]
@@ -82,4 +103,7 @@ TASKS = {
     ),
     # The rate is the best one for all-reduce with this global batch, in the study ``text``.
     "text": Task(partial(Transformer, 128, 64), partial(torch.optim.AdamW, lr=4e-3), 4),
+    "bert": Task(
+        bert, partial(torch.optim.AdamW, lr=BERT_RATE, weight_decay=BERT_DECAY), BERT_BATCH
+    ),
 }

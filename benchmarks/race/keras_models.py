@@ -44,7 +44,7 @@ def narrow_resnet_50(width: int, sleep: float) -> tuple[Any, Any]:
             y = _convolution(y, 4 * channels, 1)
             x = layers.ReLU()(y + (x if block else _convolution(x, 4 * channels, 1)))
             if sleep:
-                x = _sleeping(lambda: time.sleep(sleep / sum(BLOCKS_OF_RESNET_50)))(x)
+                x = sleeping(lambda: time.sleep(sleep / sum(BLOCKS_OF_RESNET_50)))(x)
     return images, layers.Dense(10)(layers.GlobalAveragePooling2D()(x))
 
 
@@ -55,22 +55,22 @@ def resnet_8(sleep: Callable[[], None]) -> tuple[Any, Any]:
     """
     images = layers.Input((28, 28))
     x = layers.Reshape((28, 28, 1))(images)
-    x = layers.ReLU()(_sleeping(sleep)(_convolution(x, 16, 7, 4)))
+    x = layers.ReLU()(sleeping(sleep)(_convolution(x, 16, 7, 4)))
     for channels, stride in ((16, 1), (32, 2), (64, 2)):
-        y = layers.ReLU()(_sleeping(sleep)(_convolution(x, channels, 3, stride)))
+        y = layers.ReLU()(sleeping(sleep)(_convolution(x, channels, 3, stride)))
         y = _convolution(y, channels, 3)
         y = y + (x if stride == 1 else _convolution(x, channels, 1, stride))
-        x = _sleeping(sleep)(layers.ReLU()(y))
-    return images, _sleeping(sleep)(layers.Dense(10)(layers.GlobalAveragePooling2D()(x)))
+        x = sleeping(sleep)(layers.ReLU()(y))
+    return images, sleeping(sleep)(layers.Dense(10)(layers.GlobalAveragePooling2D()(x)))
 
 
 def perceptron(sleep: Callable[[], None]) -> tuple[Any, Any]:
     """The same for its perceptron."""
     images = layers.Input((28, 28))
-    x = _sleeping(sleep)(layers.Dense(48)(layers.Flatten()(images)))
+    x = sleeping(sleep)(layers.Dense(48)(layers.Flatten()(images)))
     for _ in range(6):
-        x = _sleeping(sleep)(x + layers.Dense(48)(layers.ReLU()(x)) / 2)
-    return images, _sleeping(sleep)(layers.Dense(10)(layers.ReLU()(x)))
+        x = sleeping(sleep)(x + layers.Dense(48)(layers.ReLU()(x)) / 2)
+    return images, sleeping(sleep)(layers.Dense(10)(layers.ReLU()(x)))
 
 
 def _convolution(x: Any, channels: int, size: int, stride: int = 1) -> Any:
@@ -78,7 +78,7 @@ def _convolution(x: Any, channels: int, size: int, stride: int = 1) -> Any:
     return layers.BatchNormalization(momentum=0.9)(x)
 
 
-def _sleeping(wait: Callable[[], None]) -> Any:
+def sleeping(wait: Callable[[], None]) -> Any:
     """Return a layer whose backward stands for a GPU's time; like a kernel, it is stateless."""
 
     def sleep(gradient: Any) -> Any:
