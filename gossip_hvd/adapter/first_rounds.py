@@ -73,16 +73,12 @@ class FirstRounds:
         rounds = min((b - a for a, b in pairwise(self._steps) if b > a), default=1)
         ranks = len(engine.node_ranks)
         each = rounds * (sent - self._sent[begin]) * ranks / (complete - begin)
-        return (
-            f"with method {engine.method.name!r} on {len(engine.cluster.nodes)} nodes, each node "
-            f"sends {amount(each)} in a step{self._overlap(engine)}."
-        )
+        return f"each node sends {amount(each)} in a step{self._overlap(engine)}."
 
     def _overlap(self, engine: Engine) -> str:
-        """The end of the sentence: how much of the exchange the computation hides, or could."""
+        """The end of the sentence: how much of the exchange the computation hides."""
         if engine.timing == "atc" and not engine.backward:
-            could = "awc" in engine.method.timings
-            return ". On a slow link, pass timing='delayed' to send during the next step" * could
+            return ""
         events = [e for e in list(engine.record.events) if e.time >= self._waits[0][0]]
         part = hidden(events, engine.siblings, self._waits)
         return "" if part is None else f", and computation hides {part:.0%} of the exchange"

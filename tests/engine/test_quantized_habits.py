@@ -17,11 +17,11 @@ from gossip_hvd.compression.codec import Side
 from gossip_hvd.compression.rows import Rows
 from gossip_hvd.engine.loads import LoadDetector
 from gossip_hvd.engine.state import checked, plain_state, set_state
-from gossip_hvd.engine.tuner import TRIAL
 from gossip_hvd.methods import Crossover
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.simulate import Simulation, VectorSimulation
 from gossip_hvd.topology.nodes import Cluster
+from gossip_hvd.tuning.link_policy import TRIAL
 
 SIZES = 700, 1, 40, 1100, 3
 FIELDS = [Field(f"p{i}", "float32", n, 4, f"{i // 3}") for i, n in enumerate(SIZES)]

@@ -11,11 +11,11 @@ import pytest
 
 from gossip_hvd.adapter.first_rounds import ROUNDS, FirstRounds, hidden
 from gossip_hvd.engine.state import begin_at
-from gossip_hvd.engine.tuner import TRIAL
 from gossip_hvd.failures.events import Event
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.methods import Crossover, LocalSGD, Method
 from gossip_hvd.simulate import Simulation
+from gossip_hvd.tuning.link_policy import TRIAL
 
 
 def events(*found: tuple[float, str, int, int]) -> list[Event]:
@@ -63,9 +63,9 @@ def test_the_line_comes_after_the_first_rounds_with_an_exchange(
         sim.step(lambda node, weights: np.add(weights, 1, out=weights))
         lines.append(first.waited(sim.engines[0], since))
     assert lines[:-1] == [None] * (rounds - 1)
-    assert f"on 4 nodes, each node sends {sent} in a step" in str(lines[-1])
+    assert f"each node sends {sent} in a step" in str(lines[-1])
     assert "hides" not in str(lines[-1])
-    assert ("timing='delayed'" in str(lines[-1])) == ("awc" in method.timings)
+    assert "timing" not in str(lines[-1])
 
 
 @pytest.mark.parametrize(("wire_dtype", "sent"), [("float16", "200 KB"), ("int8", "102 KB")])
