@@ -40,7 +40,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("checkpoint",),
     ("job",),
     ("observe", "rendezvous"),
-    ("engine/state",),
+    ("engine/saving/state",),
     ("engine", "collectives", "settings"),
     ("transport/sockets", "tuning"),
     ("transport/world",),

@@ -89,7 +89,7 @@ FAULTS = {
         "engine/test_golden.py",
     ),
     "resume-forgets-distances": Fault(
-        "engine/state.py",
+        "engine/saving/state.py",
         "known.view(np.float32) if known.nbytes == rows.nbytes else np.inf",
         "np.inf",
         "methods/test_saved.py",

@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from pathlib import Path
 
-from gossip_hvd.engine.backward import why_it_blocks
-from gossip_hvd.engine.device_stage import runs_on_device
+from gossip_hvd.engine.arithmetic.device_stage import runs_on_device
+from gossip_hvd.engine.flights.backward import why_it_blocks
 from gossip_hvd.methods import METHODS, Method, method_of
 from gossip_hvd.methods.recipes import RECIPES
 from gossip_hvd.methods.registry import ALIASES

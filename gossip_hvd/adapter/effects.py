@@ -8,7 +8,7 @@ from typing import Any
 
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.advice import either
-from gossip_hvd.engine.chunks import narrow_slots
+from gossip_hvd.engine.arithmetic.chunks import narrow_slots
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import BACKWARD, GRADIENTS, MOMENTUM, WEIGHTS

@@ -13,9 +13,9 @@ from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.compat.old_members import Rounds
-from gossip_hvd.engine.consensus import copy_of_weights, mean_over_nodes, squared_distance
 from gossip_hvd.engine.progress import Steps
-from gossip_hvd.engine.state import plain_state, set_state
+from gossip_hvd.engine.saving.state import plain_state, set_state
+from gossip_hvd.engine.weights.consensus import copy_of_weights, mean_over_nodes, squared_distance
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.job.agreement import Gatherer, gather_values, require_agreement
 from gossip_hvd.methods import Method

@@ -26,12 +26,12 @@ from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.engine.autotune.link_tuner import LinkTuner
 from gossip_hvd.engine.autotune.ratio_tuner import RatioTuner
 from gossip_hvd.engine.autotune.tuner import JobTuners, Tuner
-from gossip_hvd.engine.backward import Source, why_it_blocks
 from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.flights.backward import Source, why_it_blocks
 from gossip_hvd.engine.notices import Warn
 from gossip_hvd.engine.progress import Operation, Steps, ThreadProgress, drive
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.state import begin_at
+from gossip_hvd.engine.saving.state import begin_at
 from gossip_hvd.errors import BrokenOffError, ConfigError
 from gossip_hvd.failures.children import in_child
 from gossip_hvd.failures.interrupts import put_off

@@ -11,9 +11,9 @@ from gossip_hvd.buffer.blocks import BLOCKS, DefaultSegments, Segments
 from gossip_hvd.buffer.layout import require_aligned
 from gossip_hvd.collectives.reductions import OF_A_NODE, reduction
 from gossip_hvd.compression.codec import CODECS
-from gossip_hvd.engine.applying import NAN_POLICIES
-from gossip_hvd.engine.backward import why_it_blocks
-from gossip_hvd.engine.chunks import wire_dtypes
+from gossip_hvd.engine.arithmetic.applying import NAN_POLICIES
+from gossip_hvd.engine.arithmetic.chunks import wire_dtypes
+from gossip_hvd.engine.flights.backward import why_it_blocks
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.job.notices import Start
 from gossip_hvd.methods import Method, method_of

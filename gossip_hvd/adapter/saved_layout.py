@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import PADDING, Bytes, FieldMemory, Memory
-from gossip_hvd.engine.state import fingerprint
+from gossip_hvd.engine.saving.state import fingerprint
 from gossip_hvd.job.agreement import gather_if_different
 
 if TYPE_CHECKING:

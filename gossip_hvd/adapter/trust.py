@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from gossip_hvd.engine.backward import DECAY, rounded_scale
+from gossip_hvd.engine.flights.backward import DECAY, rounded_scale
 
 RARE = 100
 """Regular steps after which one that is not regular is taken for an exception."""

@@ -1,7 +1,7 @@
 """Gives the engine buckets of Keras's or TensorFlow's variables while backward goes on.
 
 An all-reduce gets a bucket's gradients. Gossip gets its weights after the update, or a prediction
-of them if the update has to wait for the end of backward; see ``engine/backward.py``.
+of them if the update has to wait for the end of backward; see ``engine/flights/backward.py``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.trust import Trust
 from gossip_hvd.buffer.layout import FEWEST_BUCKETS, MIN_BUCKET, Chunk, Layout, bucket_bytes
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.engine.backward import SPIKE
+from gossip_hvd.engine.flights.backward import SPIKE
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 
 LARGEST_BUCKET = 1 << 25

@@ -40,7 +40,7 @@ from gossip_hvd.commands.arguments import (
 )
 from gossip_hvd.commands.problems import HIDDEN, PROBLEMS, choose
 from gossip_hvd.commands.tables import console, show
-from gossip_hvd.engine.backward import why_it_blocks
+from gossip_hvd.engine.flights.backward import why_it_blocks
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Method, method_of
 from gossip_hvd.methods.plan import BACKWARD, PAPERS, TIMINGS

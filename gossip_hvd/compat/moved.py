@@ -20,7 +20,15 @@ DEPRECATED = {
 
 REPORT = "chart curves drawing measures page pairs report run spending times trace"
 MPI = "implementations paths pump tuning"
-AUTOTUNE = "dry_run processor round_timer"
+ENGINE_FOLDERS = {
+    "autotune": "dry_run processor round_timer",
+    "flights": "flight flight_state spec timing stage backward gradient_copy "
+    "gather late_sends shard_votes",
+    "arithmetic": "chunks coders applying device_stage device_coder",
+    "weights": "values method_arrays vectors deferred lead edits loads weight_changes "
+    "merge consensus",
+    "saving": "state state_v1 checking",
+}
 
 JOINED = {
     "adapter.elastic": "joining_state",
@@ -111,7 +119,11 @@ MOVED = {
     "engine.lateness": "tuning.stragglers",
     "engine.lateness_vote": "engine.autotune.votes",
     "methods.choices": "tuning.choices",
-    **{f"engine.{name}": f"engine.autotune.{name}" for name in AUTOTUNE.split()},
+    **{
+        f"engine.{name}": f"engine.{folder}.{name}"
+        for folder, names in ENGINE_FOLDERS.items()
+        for name in names.split()
+    },
     "costs.units": "units",
     "draws": "seeded_random",
     "floors": "minimum_versions",

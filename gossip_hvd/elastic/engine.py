@@ -51,11 +51,11 @@ from gossip_hvd.elastic.transactions import Missing, Transactions
 from gossip_hvd.elastic.view import Position, View
 from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.flights.shard_votes import ShardVotes
 from gossip_hvd.engine.membership import FixedNodes
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.shard_votes import ShardVotes
-from gossip_hvd.engine.values import Snapshot
+from gossip_hvd.engine.weights.values import Snapshot
 from gossip_hvd.errors import ConfigError, NodeLostError
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods import Method

@@ -26,7 +26,7 @@ from gossip_hvd.elastic.out_of_steps import OutOfSteps
 from gossip_hvd.elastic.shuffle import LastingShuffle
 from gossip_hvd.elastic.view import Nodes, View
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.state import Saved
+from gossip_hvd.engine.saving.state import Saved
 from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
 from gossip_hvd.failures import output
 from gossip_hvd.failures.sigterm import Terminator

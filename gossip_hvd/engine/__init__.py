@@ -4,4 +4,10 @@ Every operation is a generator that yields what it waits for, so a caller may bl
 or alternate with other ranks. No file of this folder depends on a paper, a framework or MPI.
 
 Start with ``engine.py``. Other folders keep to what ``tests/engine/test_surface.py`` lists.
+
+    flights/      how one round travels on one rank
+    arithmetic/   what is computed from a chunk
+    weights/      the values that rounds change, and what else changes them
+    saving/       the engine's saved state
+    autotune/     the timers and tuners of a running job
 """

@@ -9,7 +9,7 @@ from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.scheduler import Action
 from gossip_hvd.engine.update import Update
-from gossip_hvd.engine.values import Values
+from gossip_hvd.engine.weights.values import Values
 from gossip_hvd.methods.contract import Method
 
 

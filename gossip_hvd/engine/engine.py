@@ -27,20 +27,20 @@ from gossip_hvd.buffer.device import Device
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.engine.autotune.tuner import Tuner
-from gossip_hvd.engine.backward import Source
 from gossip_hvd.engine.control import EngineControl
-from gossip_hvd.engine.deferred import Deferred
-from gossip_hvd.engine.edits import Edits
 from gossip_hvd.engine.factor_exchange import FactorExchange
-from gossip_hvd.engine.lead import Lead
+from gossip_hvd.engine.flights.backward import Source
 from gossip_hvd.engine.membership import FixedNodes
-from gossip_hvd.engine.merge import Merge
 from gossip_hvd.engine.notices import Notices, Warn
 from gossip_hvd.engine.progress import Progress, Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.scheduler import ROUNDS, Action, Scheduler
-from gossip_hvd.engine.weight_changes import WeightChanges
+from gossip_hvd.engine.weights.deferred import Deferred
+from gossip_hvd.engine.weights.edits import Edits
+from gossip_hvd.engine.weights.lead import Lead
+from gossip_hvd.engine.weights.merge import Merge
+from gossip_hvd.engine.weights.weight_changes import WeightChanges
 from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import BLOCKING, GRADIENTS, WEIGHTS, Round
 from gossip_hvd.topology.nodes import Cluster

@@ -23,7 +23,7 @@ from gossip_hvd.buffer.turns import turn_grid
 from gossip_hvd.compression.codec import Codec
 from gossip_hvd.compression.relative import Distances
 from gossip_hvd.compression.rows import RowGrid
-from gossip_hvd.engine.chunks import (
+from gossip_hvd.engine.arithmetic.chunks import (
     Buffers,
     ChunkFormat,
     largest_chunk,
@@ -31,9 +31,9 @@ from gossip_hvd.engine.chunks import (
     narrow_slots,
     on_wire,
 )
-from gossip_hvd.engine.late_sends import LateSends
-from gossip_hvd.engine.shard_votes import ShardVotes
-from gossip_hvd.engine.values import Values
+from gossip_hvd.engine.flights.late_sends import LateSends
+from gossip_hvd.engine.flights.shard_votes import ShardVotes
+from gossip_hvd.engine.weights.values import Values
 from gossip_hvd.methods.plan import Round, Stage
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire

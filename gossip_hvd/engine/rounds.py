@@ -23,24 +23,24 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.engine.backward import (
+from gossip_hvd.engine.arithmetic.chunks import Buffers, SentSnapshot
+from gossip_hvd.engine.flights.backward import (
     Source,
     gossips_early,
     interleaves,
     pipelined_chunk,
     why_it_blocks,
 )
-from gossip_hvd.engine.chunks import Buffers, SentSnapshot
-from gossip_hvd.engine.flight import Flight
-from gossip_hvd.engine.flight_state import FlightState
+from gossip_hvd.engine.flights.flight import Flight
+from gossip_hvd.engine.flights.flight_state import FlightState
+from gossip_hvd.engine.flights.spec import RoundSpec
 from gossip_hvd.engine.membership import FixedNodes
 from gossip_hvd.engine.progress import CallerProgress, Progress, Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.scheduler import Action, Scheduler
-from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.engine.update import Update
-from gossip_hvd.engine.vectors import Vectors
 from gossip_hvd.engine.vote import intact_everywhere, unanimous_in_node
+from gossip_hvd.engine.weights.vectors import Vectors
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.contract import WAIT, Context, Method, State
 from gossip_hvd.methods.plan import (

@@ -13,8 +13,8 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.engine.chunks import ChunkState
-from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.arithmetic.chunks import ChunkState
+from gossip_hvd.engine.flights.flight import Flight
 from gossip_hvd.engine.progress import Progress, Steps
 from gossip_hvd.engine.vote import unanimous_in_node
 

@@ -13,9 +13,9 @@ from collections.abc import Callable, Generator, Sequence
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.flights.flight import Flight
+from gossip_hvd.engine.flights.stage import notes_to_receive, notes_to_send, rooms_for_notes
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.stage import notes_to_receive, notes_to_send, rooms_for_notes
 from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 

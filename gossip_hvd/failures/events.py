@@ -13,7 +13,7 @@ class Event(NamedTuple):
         time: seconds on this machine's monotonic clock.
         what: ``post``, ``request``, ``send``, ``sent``, ``received``, ``mixed``, ``done`` …; in a
             round that has started during backward, ``ready`` when a chunk may leave.
-        flight: sequence number of the flight (see ``engine/flight.py``).
+        flight: sequence number of the flight (see ``engine/flights/flight.py``).
         stage: index of the stage in its round.
         cell: index of the cell, or -1.
         peer: world rank at the other end, or -1.

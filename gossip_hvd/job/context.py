@@ -13,7 +13,7 @@ from gossip_hvd.collectives.named import NamedOperations
 from gossip_hvd.collectives.script_calls import ScriptCalls
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.state import Saved, checked
+from gossip_hvd.engine.saving.state import Saved, checked
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.failures.sigterm import Terminator
 from gossip_hvd.failures.waits import Calls, Facts

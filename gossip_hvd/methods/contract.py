@@ -209,7 +209,7 @@ class Arrival:
 
 
 class StepFactors(NamedTuple):
-    """How the engine changes the optimizer's move Δ in a step; see ``engine/lead.py``.
+    """How the engine changes the optimizer's move Δ in a step; see ``engine/weights/lead.py``.
 
     Attributes:
         scale: s; the replica moves by s Δ.

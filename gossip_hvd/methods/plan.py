@@ -1,7 +1,7 @@
 """What one node sends and receives in one round, and when, as plain data.
 
 A method plans for nodes and *units* (segments of the model, or equal parts of it). The engine turns
-each transfer into messages between ranks (see ``engine/stage.py``). Nothing here does I/O.
+each transfer into messages between ranks (see ``engine/flights/stage.py``). Nothing here does I/O.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SHARED_SLOTS = (WEIGHTS, GRADIENTS, MOMENTUM, VARIANCE)
 """The slots that can be sent; every rank of a node has all of each."""
 
 BACKWARD = "backward"
-"""Adapt-then-combine whose messages leave during backward; see ``engine/backward.py``."""
+"""Adapt-then-combine whose messages leave during backward; see ``engine/flights/backward.py``."""
 
 BLOCKING, DELAYED = "blocking", "delayed"
 

@@ -3,7 +3,7 @@
 All nodes hold the same θ. Node i trains its replica x_i with the user's optimizer, whose move in a
 step is Δ. In each round one of H parts of the model has its turn:
 
-    step      x_i ← x_i + s Δ + s c (Δ − Δ_before)           ``engine/lead.py``
+    step      x_i ← x_i + s Δ + s c (Δ − Δ_before)           ``engine/weights/lead.py``
     send      c_i = top_k(d_i) ,   d_i = x_i − θ + e_i       its largest unsent progress
     sum       c̄ = top_k(clip(Σ_j π_j c_j))                   by each chunk's owner, for all
     merge     d_i ← d_i − c_i + δ (c̄ − c_i)  where c̄ ≠ 0     one step later if delayed

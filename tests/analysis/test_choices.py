@@ -19,9 +19,9 @@ from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD, STEPS_ALONE
 from gossip_hvd.analysis.costs.speeds import NARROWING
 from gossip_hvd.cli import main
 from gossip_hvd.costs import Job, Speeds, Study, in_sites, predict, recommend
-from gossip_hvd.engine.applying import NAN_POLICIES
-from gossip_hvd.engine.chunks import NARROW
-from gossip_hvd.engine.state import checked, plain_state
+from gossip_hvd.engine.arithmetic.applying import NAN_POLICIES
+from gossip_hvd.engine.arithmetic.chunks import NARROW
+from gossip_hvd.engine.saving.state import checked, plain_state
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import (
     METHODS,

@@ -11,8 +11,8 @@ import pytest
 from rows import ROWS, Quadratic, assert_ranks_agree, simulation, train, train_both, vectorised
 
 from gossip_hvd.cli import main
-from gossip_hvd.engine import backward
-from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.flights import backward
+from gossip_hvd.engine.flights.flight import Flight
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Gossip
 from gossip_hvd.simulate import Simulation, VectorSimulation

@@ -15,7 +15,7 @@ from rows import CASES, ROWS, STEPS, Quadratic, Row, dense, simulation, train_bo
 
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.compression.modulo import WIDTHS
-from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.flights.flight import Flight
 from gossip_hvd.engine.progress import CallerProgress
 from gossip_hvd.methods import SGP, Gossip, GossipGraD, LocalSGD, Method
 from gossip_hvd.methods.contract import Arrival, Slots, State

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from gossip_hvd.buffer.layout import ALIGN, LARGE, Field, Layout
 from gossip_hvd.buffer.memory import FieldMemory, Memory
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.deferred import Deferred
+from gossip_hvd.engine.weights.deferred import Deferred
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, WEIGHTS
 from gossip_hvd.simulate import Simulation

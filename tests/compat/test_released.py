@@ -16,7 +16,7 @@ import gossip_hvd
 from gossip_hvd.checkpoint import manifest
 from gossip_hvd.cli import main
 from gossip_hvd.compat.moved import DEPRECATED
-from gossip_hvd.engine import state
+from gossip_hvd.engine.saving import state
 from gossip_hvd.failures import record
 from gossip_hvd.observe import lines
 

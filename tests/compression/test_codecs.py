@@ -14,8 +14,8 @@ from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.compression.codec import CODECS, Codec
 from gossip_hvd.compression.relative import RelativeCodec
 from gossip_hvd.costs import Job, Speeds, predict
-from gossip_hvd.engine.chunks import NARROW
-from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.arithmetic.chunks import NARROW
+from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import SGP, AllReduce, Crossover, GossipGraD, method_of
 from gossip_hvd.simulate import Simulation, VectorSimulation

@@ -10,8 +10,9 @@ import pytest
 from repeats import repeats
 from rows import ROWS, Row
 
-from gossip_hvd.engine import flight, merge
-from gossip_hvd.engine.gather import DeviceGather, Gather
+from gossip_hvd.engine.flights import flight
+from gossip_hvd.engine.flights.gather import DeviceGather, Gather
+from gossip_hvd.engine.weights import merge
 from gossip_hvd.methods import Sparse
 from gossip_hvd.topology.nodes import Cluster
 

@@ -12,7 +12,7 @@ from repeats import SOAK, in_turn, repeats
 from tolerant_job import LAYOUT, TolerantJob
 
 from gossip_hvd.elastic.transactions import Transactions
-from gossip_hvd.engine.values import Values
+from gossip_hvd.engine.weights.values import Values
 from gossip_hvd.methods import AllReduce, Crossover, DiLoCo, Sparse, SplitAllReduce
 from gossip_hvd.observe.account import Account
 from gossip_hvd.observe.waits import with_waits_marked

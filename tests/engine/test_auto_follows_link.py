@@ -9,7 +9,7 @@ import pytest
 from tuned_job import BOTH, RECIPE, TunedJob
 
 from gossip_hvd.engine.autotune import dry_run
-from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.methods import LocalSGD, Schedule, method_of
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.tuning.config import ExchangeConfig

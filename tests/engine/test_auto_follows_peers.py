@@ -8,7 +8,7 @@ from tuned_job import BOTH, LAYOUT, RECIPE, TunedJob
 
 from benchmarks.delays import delays
 from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.methods import METHODS, method_of
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster

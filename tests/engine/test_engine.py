@@ -18,11 +18,11 @@ from repeats import in_turn, repeats
 from gossip_hvd.buffer.layout import ALIGN, Field, Layout
 from gossip_hvd.buffer.memory import PlainMemory
 from gossip_hvd.buffer.mixing import Array, dtype_of
-from gossip_hvd.engine.consensus import mean_over_nodes, squared_distance
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.flights.flight import Flight
 from gossip_hvd.engine.progress import CallerProgress, Steps, ThreadProgress, drive
 from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.weights.consensus import mean_over_nodes, squared_distance
 from gossip_hvd.errors import ConfigError, StallError
 from gossip_hvd.failures.watch import Patience, Watch
 from gossip_hvd.methods import (

@@ -8,7 +8,7 @@ import pytest
 from gossip_hvd.analysis.simulate import Simulation
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.engine.factor_exchange import FactorExchange
-from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.lr_correction.factor import is_measured, updated_factor
 from gossip_hvd.lr_correction.response import NORMALIZED

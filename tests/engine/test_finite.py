@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.applying import finite
+from gossip_hvd.engine.arithmetic.applying import finite
 from gossip_hvd.errors import ConfigError, NotFiniteError
 from gossip_hvd.methods import Crossover, Gossip, GossipPGA, Method
 from gossip_hvd.simulate import Simulation

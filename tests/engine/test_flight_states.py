@@ -12,8 +12,8 @@ import pytest
 
 import gossip_hvd.engine
 from gossip_hvd.buffer.layout import Field, Layout
-from gossip_hvd.engine.flight import Flight
-from gossip_hvd.engine.flight_state import TRANSITIONS, FlightState
+from gossip_hvd.engine.flights.flight import Flight
+from gossip_hvd.engine.flights.flight_state import TRANSITIONS, FlightState
 from gossip_hvd.methods import method_of
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
@@ -71,5 +71,5 @@ def test_a_flight_refuses_to_merge_before_all_is_admitted_or_twice():
 
 @pytest.mark.parametrize("name", ["flight.py", "stage.py"])
 def test_the_timings_differ_by_their_rules_only(name):
-    source = Path(gossip_hvd.engine.__file__).with_name(name).read_text()
+    source = Path(gossip_hvd.engine.__file__).with_name("flights").joinpath(name).read_text()
     assert not re.findall(r"\b(?:BLOCKING|BACKWARD|DELAYED)\b|\.timing\b", source)

@@ -10,7 +10,7 @@ import pytest
 from golden_runs import noise
 
 from gossip_hvd.buffer.layout import Field, Layout
-from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.simulate import Simulation, VectorSimulation

@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.late_simulated import LateJob, VirtualRun, measure
-from gossip_hvd.engine import late_sends
-from gossip_hvd.engine.chunks import ChunkMessage
-from gossip_hvd.engine.coders import Coder
+from gossip_hvd.engine.arithmetic.chunks import ChunkMessage
+from gossip_hvd.engine.arithmetic.coders import Coder
+from gossip_hvd.engine.flights import late_sends
 from gossip_hvd.transport.recorder import DETACHED
 
 TIMINGS = {

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from gossip_hvd.engine import lead
+from gossip_hvd.engine.weights import lead
 from gossip_hvd.methods.contract import StepFactors
 from gossip_hvd.methods.plan import WEIGHTS
 

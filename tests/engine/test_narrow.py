@@ -11,7 +11,7 @@ import pytest
 from gossip_hvd.buffer.layout import ALIGN, Chunk, Field, Layout
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.compression.modulo import ROW, WIDTHS, rows_of
-from gossip_hvd.engine.chunks import largest_chunk, on_wire
+from gossip_hvd.engine.arithmetic.chunks import largest_chunk, on_wire
 from gossip_hvd.errors import StallError
 from gossip_hvd.methods import Crossover, GossipGraD
 from gossip_hvd.methods.plan import WEIGHTS

@@ -15,8 +15,8 @@ from gossip_hvd.buffer.memory import FieldMemory
 from gossip_hvd.compression import modulo
 from gossip_hvd.compression.codec import Side
 from gossip_hvd.compression.rows import Rows
-from gossip_hvd.engine.loads import LoadDetector
-from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.saving.state import checked, plain_state, set_state
+from gossip_hvd.engine.weights.loads import LoadDetector
 from gossip_hvd.methods import Crossover
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.simulate import Simulation, VectorSimulation

@@ -18,7 +18,7 @@ from rows import ROWS, simulation
 from gossip_hvd.adapter.first_meeting import FirstMeeting
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.flights.flight import Flight
 from gossip_hvd.engine.progress import CallerProgress, Steps
 from gossip_hvd.engine.scheduler import Event, Scheduler
 from gossip_hvd.job.sample_weight import SampleWeight

@@ -44,8 +44,18 @@ EXCEPTIONS = {"observe/": {"ctx", "scheduler"}}
 """Observers read everything, and change nothing."""
 
 PARTS = {
-    *("flight", "stage", "rounds", "spec", "timing", "coders", "gather", "vote", "vectors"),
-    *("deferred", "weight_changes", "merge"),
+    *(
+        "flights.flight",
+        "flights.stage",
+        "rounds",
+        "flights.spec",
+        "flights.timing",
+        "arithmetic.coders",
+        "flights.gather",
+        "vote",
+        "weights.vectors",
+    ),
+    *("weights.deferred", "weights.weight_changes", "weights.merge"),
 }
 """The modules that no other folder imports."""
 
@@ -80,7 +90,7 @@ def test_other_folders_keep_to_the_surface():
         "self._model.engine.ctx.values",
         "self._engine.rounds",
         "engines[0].scheduler",
-        "from gossip_hvd.engine.flight import Flight",
+        "from gossip_hvd.engine.flights.flight import Flight",
         "from gossip_hvd.engine import rounds",
     ],
 )

@@ -22,9 +22,9 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.engine import method_arrays, values
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.weights import method_arrays, values
 from gossip_hvd.methods import Sparse
 from gossip_hvd.quantities import amount
 from gossip_hvd.simulate import Simulation

@@ -3,7 +3,7 @@
 Its buckets leave one by one, as they do on a slow link, and not in one batch after backward.
 """
 
-from gossip_hvd.engine import backward
+from gossip_hvd.engine.flights import backward
 from gossip_hvd.job import batching
 
 backward.MIN_PREDICTED = batching.MAX_BATCH = 0

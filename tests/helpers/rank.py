@@ -25,7 +25,7 @@ from ranks import ADAPTERS, PATIENCE, Job
 from repeats import Case, half
 from which_keras import KERAS
 
-from gossip_hvd.engine import backward
+from gossip_hvd.engine.flights import backward
 from gossip_hvd.job import batching, context, session
 from gossip_hvd.transport import FAR, mpi
 

@@ -14,7 +14,7 @@ from gossip_hvd.analysis.costs.loads import load_of
 from gossip_hvd.analysis.simulation.optimizers import SGD, Adam, Optimizer
 from gossip_hvd.compression.modulo import ROW, WIDTHS
 from gossip_hvd.costs import Job
-from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import (
     AllReduce,

@@ -22,7 +22,7 @@ from rows import (
 )
 
 from gossip_hvd.buffer import layout
-from gossip_hvd.engine.state import checked, plain_state
+from gossip_hvd.engine.saving.state import checked, plain_state
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods import Crossover, Gossip
 from gossip_hvd.methods.plan import WEIGHTS

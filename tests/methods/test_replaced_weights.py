@@ -15,8 +15,8 @@ from repeats import in_turn
 from rows import OPTIMIZERS, ROWS, SEED, SIZES, SLOTS, Row, cluster_of, losses_at
 
 from gossip_hvd.buffer.layout import Field, Layout
-from gossip_hvd.engine.edits import Edits
-from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.saving.state import checked, plain_state, set_state
+from gossip_hvd.engine.weights.edits import Edits
 from gossip_hvd.methods import METHODS, SGP, DiLoCo, Pull, Schedule, SplitAllReduce
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.simulate import Simulation, VectorSimulation

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from repeats import half, in_turn, repeats
 from rows import CASES, ROWS, SLOTS, Quadratic, simulation, train
 
-from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods import METHODS
 from gossip_hvd.methods.plan import WEIGHTS

@@ -15,7 +15,7 @@ from gossip_hvd.analysis.simulation.optimizers import SGD
 from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.mixing import Array, dtype_of
-from gossip_hvd.engine.state import checked, plain_state, set_state
+from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.errors import ConfigError, NotFiniteError
 from gossip_hvd.methods import Pull, Schedule, Sparse
 from gossip_hvd.methods.contract import Arrival, Context

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip_hvd.engine.flight_state import TRANSITIONS
+from gossip_hvd.engine.flights.flight_state import TRANSITIONS
 
 pytestmark = pytest.mark.prose
 

@@ -9,7 +9,7 @@ import pytest
 from ranks import Job, on_ranks
 
 from gossip_hvd.buffer.layout import MIN_BUCKET
-from gossip_hvd.engine import backward
+from gossip_hvd.engine.flights import backward
 
 
 def require_near(found, wanted, start):

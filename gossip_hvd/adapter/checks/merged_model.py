@@ -20,7 +20,7 @@ from gossip_hvd.adapter.checks.one_model import MergedWeights
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.edits import PRECISION, VALUES, places_in, sample_of
+from gossip_hvd.engine.weights.edits import PRECISION, VALUES, places_in, sample_of
 
 FIRST = 20
 """The first round that is checked. Adam's first steps are equal wherever their signs are."""

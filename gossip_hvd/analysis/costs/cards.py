@@ -13,7 +13,7 @@ from dataclasses import replace
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.loads import Load
 from gossip_hvd.analysis.costs.wires import is_encoded
-from gossip_hvd.engine.device_stage import runs_on_device
+from gossip_hvd.engine.arithmetic.device_stage import runs_on_device
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.tuning.pace import Beat

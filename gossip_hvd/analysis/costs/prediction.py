@@ -26,8 +26,8 @@ from gossip_hvd.analysis.costs.speeds import (
     quantizing_seconds,
     transfer_seconds,
 )
-from gossip_hvd.engine.backward import why_it_blocks
-from gossip_hvd.engine.chunks import largest_chunk
+from gossip_hvd.engine.arithmetic.chunks import largest_chunk
+from gossip_hvd.engine.flights.backward import why_it_blocks
 from gossip_hvd.errors import unknown
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import BACKWARD, TIMINGS, Round, of_method

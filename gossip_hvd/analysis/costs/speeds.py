@@ -8,7 +8,7 @@ import numpy as np
 
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.loads import Load
-from gossip_hvd.engine.chunks import NARROW
+from gossip_hvd.engine.arithmetic.chunks import NARROW
 from gossip_hvd.transport import FAR
 from gossip_hvd.transport.mpi.tuning import CONNECTIONS
 

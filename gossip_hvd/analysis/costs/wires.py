@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from gossip_hvd.buffer.layout import ALIGN, Chunk
 from gossip_hvd.compression.codec import Codec
-from gossip_hvd.engine.chunks import codec_of, mean_codec, wire_dtypes
+from gossip_hvd.engine.arithmetic.chunks import codec_of, mean_codec, wire_dtypes
 from gossip_hvd.methods.plan import WEIGHTS
 
 

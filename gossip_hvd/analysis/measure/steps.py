@@ -63,7 +63,7 @@ def _in_layers(layout: Layout) -> Layout:
 
 
 class _Zeros:
-    """What backward knows of a model that stays zero; see ``engine.backward.Source``."""
+    """What backward knows of a model that stays zero; see ``engine.flights.backward.Source``."""
 
     intact = True
 

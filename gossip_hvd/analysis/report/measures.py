@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from gossip_hvd.analysis.report.pairs import Pairs, messages
 from gossip_hvd.analysis.report.run import Run
 from gossip_hvd.analysis.report.times import RankTimes
-from gossip_hvd.engine.chunks import NARROW
+from gossip_hvd.engine.arithmetic.chunks import NARROW
 
 MEASURES = {
     "step_seconds": "one step, s",

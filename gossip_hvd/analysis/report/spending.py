@@ -8,7 +8,7 @@ from typing import Any
 
 from gossip_hvd.analysis.report.times import RankTimes
 from gossip_hvd.compression.codec import CODECS
-from gossip_hvd.engine.backward import why_it_blocks
+from gossip_hvd.engine.flights.backward import why_it_blocks
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.crossover import Crossover
 from gossip_hvd.methods.plan import BACKWARD, plain_name

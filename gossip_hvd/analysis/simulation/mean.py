@@ -17,7 +17,7 @@ from gossip_hvd.analysis.simulation.table import Rows
 from gossip_hvd.buffer.layout import Chunk, ChunkGrid
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.codec import Codec, key_of
-from gossip_hvd.engine.chunks import mean_codec
+from gossip_hvd.engine.arithmetic.chunks import mean_codec
 from gossip_hvd.methods.contract import Arrival
 from gossip_hvd.methods.plan import GRADIENTS, Round
 

@@ -16,8 +16,8 @@ import numpy as np
 from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.backward import DECAY, SPIKE, gossips_early, rounded_scale
 from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.flights.backward import DECAY, SPIKE, gossips_early, rounded_scale
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 

@@ -23,12 +23,17 @@ from gossip_hvd.analysis.simulation.together import Together
 from gossip_hvd.analysis.simulation.wire import Rounding
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.turns import turn_grid
-from gossip_hvd.engine.backward import gossips_early, interleaves, pipelined_chunk, why_it_blocks
-from gossip_hvd.engine.chunks import narrow_slots
-from gossip_hvd.engine.edits import Edits, clears_pruned, places_in
-from gossip_hvd.engine.lead import Lead
-from gossip_hvd.engine.loads import LoadDetector, depends_on_earlier_weights
+from gossip_hvd.engine.arithmetic.chunks import narrow_slots
+from gossip_hvd.engine.flights.backward import (
+    gossips_early,
+    interleaves,
+    pipelined_chunk,
+    why_it_blocks,
+)
 from gossip_hvd.engine.scheduler import Action, Event, Scheduler
+from gossip_hvd.engine.weights.edits import Edits, clears_pruned, places_in
+from gossip_hvd.engine.weights.lead import Lead
+from gossip_hvd.engine.weights.loads import LoadDetector, depends_on_earlier_weights
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import Context, Method, State, StepFactors
 from gossip_hvd.methods.plan import (
@@ -216,7 +221,7 @@ class VectorRounds:
         self._note_mixing(or_back=True)
 
     def _take_shared(self, mean: Round, *, edited: bool) -> None:
-        """Merge as ``engine/merge.py`` says."""
+        """Merge as ``engine/weights/merge.py`` says."""
         weights, compares = self.table[WEIGHTS], any(one.shows_merge for one in self._leads)
         if (edited or compares) and (weights == weights[0]).all():
             return

@@ -10,7 +10,7 @@ import numpy as np
 from gossip_hvd.buffer.layout import Chunk, Layout, Span
 from gossip_hvd.buffer.memory import PlainMemory
 from gossip_hvd.buffer.mixing import Array, dtype_of
-from gossip_hvd.engine.values import Values
+from gossip_hvd.engine.weights.values import Values
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.contract import RATE, Method
 

@@ -13,8 +13,8 @@ from gossip_hvd.buffer.numpy_compat import cast_into
 from gossip_hvd.compression.codec import Side, key_of
 from gossip_hvd.compression.relative import Distances, RelativeCodec, completed, raise_to
 from gossip_hvd.compression.rows import RowGrid
-from gossip_hvd.engine.applying import too_large
-from gossip_hvd.engine.chunks import ChunkFormat, narrow_slots, on_wire, wire_dtypes
+from gossip_hvd.engine.arithmetic.applying import too_large
+from gossip_hvd.engine.arithmetic.chunks import ChunkFormat, narrow_slots, on_wire, wire_dtypes
 from gossip_hvd.errors import unknown
 from gossip_hvd.methods.plan import VARIANCE
 

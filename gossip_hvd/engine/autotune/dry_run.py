@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from gossip_hvd.engine.flights.stage import chunks_of
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.stage import chunks_of
 from gossip_hvd.engine.vote import largest_everywhere
 from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods.plan import Stage

@@ -19,7 +19,7 @@ from typing import Any
 
 from gossip_hvd.engine.autotune.tuner import Tuner
 from gossip_hvd.engine.autotune.votes import vote
-from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.flights.flight import Flight
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.vote import anywhere_in_node

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from statistics import median
 
 from gossip_hvd.engine.autotune.processor import CpuTimes, cpu_times, this_processor
-from gossip_hvd.engine.flight import Flight
+from gossip_hvd.engine.flights.flight import Flight
 from gossip_hvd.tuning.measurements import RankSamples, RoundTimes, StepSample
 
 KEPT = 32

@@ -20,7 +20,7 @@ import numpy as np
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.adapter.variables import VariablesTraining, trainings
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.edits import HISTORY, STEPS, places_in
+from gossip_hvd.engine.weights.edits import HISTORY, STEPS, places_in
 from gossip_hvd.tensorflow.variables import without_tables
 
 RECENT = 100

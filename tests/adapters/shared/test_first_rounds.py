@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from gossip_hvd.adapter.first_rounds import ROUNDS, FirstRounds, hidden
-from gossip_hvd.engine.state import begin_at
+from gossip_hvd.engine.saving.state import begin_at
 from gossip_hvd.failures.events import Event
 from gossip_hvd.job.notices import Notices
 from gossip_hvd.methods import Crossover, LocalSGD, Method

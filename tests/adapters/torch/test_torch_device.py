@@ -24,11 +24,11 @@ from gossip_hvd.buffer import device as devices
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.compression.codec import Side
 from gossip_hvd.compression.sparse import TopK
+from gossip_hvd.engine.arithmetic.device_stage import runs_on_device
 from gossip_hvd.engine.autotune.link_tuner import LinkTuner
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
-from gossip_hvd.engine.device_stage import runs_on_device
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.flight_state import FlightState
+from gossip_hvd.engine.flights.flight_state import FlightState
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.update import Update
 from gossip_hvd.errors import NotFiniteError, PlanError

@@ -16,7 +16,7 @@ from gossip_hvd.buffer.device import Event
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.compression.rows import ROW, Rows
-from gossip_hvd.engine.device_coder import DeviceCoder
+from gossip_hvd.engine.arithmetic.device_coder import DeviceCoder
 from gossip_hvd.errors import NotFiniteError
 from gossip_hvd.methods import Crossover, Gossip, GossipGraD
 from gossip_hvd.methods.plan import WEIGHTS

@@ -14,7 +14,7 @@ from released.torch_sample import EXTRA, Training
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.checkpoint.merge import log
-from gossip_hvd.engine.state_v1 import holds_momentum
+from gossip_hvd.engine.saving.state_v1 import holds_momentum
 
 
 @on_ranks([Job(2)])

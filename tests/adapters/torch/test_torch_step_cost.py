@@ -20,7 +20,7 @@ import gossip_hvd
 import gossip_hvd.torch as hvd
 from benchmarks.race.thin_models import ThinResNet
 from gossip_hvd.buffer.layout import MIN_BUCKET
-from gossip_hvd.engine import backward
+from gossip_hvd.engine.flights import backward
 from gossip_hvd.engine.progress import drive
 from gossip_hvd.errors import NotFiniteError
 from gossip_hvd.methods import Gossip, GossipPGA

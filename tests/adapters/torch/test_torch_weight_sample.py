@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.engine.edits import places_in
+from gossip_hvd.engine.weights.edits import places_in
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, field_of
 
 FORMS = {

@@ -24,7 +24,7 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of, name_of
 from gossip_hvd.compression.modulo import Modulo
 from gossip_hvd.compression.sparse import TopK
-from gossip_hvd.engine.device_stage import runs_on_device
+from gossip_hvd.engine.arithmetic.device_stage import runs_on_device
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
 from gossip_hvd.settings import setting

@@ -1,7 +1,7 @@
 """Says how much memory the sparse recipe adds, and refuses a model for which it is not free.
 
-The method's arrays begin on the host and may stay there (``engine/method_arrays.py``), so a GPU
-needs only the scratch memory of one batch. Activations are not known before the first step, and
+The method's arrays begin on the host and may stay there (``engine/weights/method_arrays.py``), so a
+GPU needs only the scratch memory of one batch. Activations are not known before the first step, and
 are free again when a round needs that memory. So they are not counted.
 """
 

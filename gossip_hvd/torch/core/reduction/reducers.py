@@ -11,7 +11,7 @@ import torch
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.buffer.layout import bucket_bytes
-from gossip_hvd.engine.backward import is_worth_predicting
+from gossip_hvd.engine.flights.backward import is_worth_predicting
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Calls, Facts
 from gossip_hvd.torch.core.operations.backend import horovod, watched

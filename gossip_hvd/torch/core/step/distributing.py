@@ -12,7 +12,7 @@ import torch
 from gossip_hvd.adapter.options import choose
 from gossip_hvd.advice import advise_for_attach, either
 from gossip_hvd.buffer.blocks import Segments
-from gossip_hvd.engine.backward import why_it_blocks
+from gossip_hvd.engine.flights.backward import why_it_blocks
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.collector import collector_paused
 from gossip_hvd.job import session

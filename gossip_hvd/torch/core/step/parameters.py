@@ -19,7 +19,7 @@ from gossip_hvd.buffer.blocks import (
     layout_of,
 )
 from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.engine.backward import is_worth_predicting, why_it_blocks
+from gossip_hvd.engine.flights.backward import is_worth_predicting, why_it_blocks
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.agreement import gather_values, require_agreement

@@ -29,7 +29,7 @@ from gossip_hvd.buffer.device import Event, joined
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.backward import SPIKE
+from gossip_hvd.engine.flights.backward import SPIKE
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.profiling import PREDICT, in_range

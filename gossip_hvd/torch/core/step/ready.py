@@ -115,7 +115,7 @@ class GradientEvents:
 
 
 class ReadyGradients:
-    """The ``Source`` of an all-reduce; see ``engine/backward.py``.
+    """The ``Source`` of an all-reduce; see ``engine/flights/backward.py``.
 
     Args:
         memory: the model's.

@@ -25,7 +25,7 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.edits import DECAY, HISTORY, STEPS
+from gossip_hvd.engine.weights.edits import DECAY, HISTORY, STEPS
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS
 

@@ -25,14 +25,14 @@ from gossip_hvd.buffer.device import Event
 from gossip_hvd.buffer.layout import Chunk, Span
 from gossip_hvd.buffer.memory import PlainMemory
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.backward import BATCH, SHARDED, DeviceSource, ReadyChunks, Source
-from gossip_hvd.engine.chunks import Buffers, RangeCopy, SentSnapshot, pageable
-from gossip_hvd.engine.flight_state import FlightState
-from gossip_hvd.engine.gather import DeviceGather, Gather, gather_for
-from gossip_hvd.engine.gradient_copy import GradientCopy
-from gossip_hvd.engine.late_sends import DetachedStage
-from gossip_hvd.engine.spec import RoundSpec
-from gossip_hvd.engine.stage import Final, StageRun
+from gossip_hvd.engine.arithmetic.chunks import Buffers, RangeCopy, SentSnapshot, pageable
+from gossip_hvd.engine.flights.backward import BATCH, SHARDED, DeviceSource, ReadyChunks, Source
+from gossip_hvd.engine.flights.flight_state import FlightState
+from gossip_hvd.engine.flights.gather import DeviceGather, Gather, gather_for
+from gossip_hvd.engine.flights.gradient_copy import GradientCopy
+from gossip_hvd.engine.flights.late_sends import DetachedStage
+from gossip_hvd.engine.flights.spec import RoundSpec
+from gossip_hvd.engine.flights.stage import Final, StageRun
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.exchange import Message

@@ -24,7 +24,7 @@ from typing import Any
 import numpy as np
 
 from gossip_hvd.buffer.compiled import load
-from gossip_hvd.engine.values import Values
+from gossip_hvd.engine.weights.values import Values
 from gossip_hvd.methods.contract import Slots, StepFactors
 from gossip_hvd.methods.plan import WEIGHTS
 

@@ -8,10 +8,10 @@ from functools import cached_property
 
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.backward import gossips_early
-from gossip_hvd.engine.chunks import Key
+from gossip_hvd.engine.arithmetic.chunks import Key
+from gossip_hvd.engine.flights.backward import gossips_early
+from gossip_hvd.engine.flights.timing import rules_for
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.timing import rules_for
 from gossip_hvd.methods.contract import Method, State
 from gossip_hvd.methods.plan import GRADIENTS, Round
 

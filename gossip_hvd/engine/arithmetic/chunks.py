@@ -174,7 +174,7 @@ def largest_chunk(message: int, dtype: str, wire_dtype: str | None) -> int:
         wire_dtype: how they are rounded on the wire, or None.
 
     Example:
-        >>> from gossip_hvd.engine.chunks import largest_chunk
+        >>> from gossip_hvd.engine.arithmetic.chunks import largest_chunk
         >>> largest_chunk(1024, "float32", None), largest_chunk(1024, "float32", "int8")
         (1024, 4096)
     """

@@ -18,8 +18,8 @@ from gossip_hvd.buffer import device as devices
 from gossip_hvd.buffer.device import Device, chunk_batches, size_of
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.engine.flights.shard_votes import Outcome, ShardVotes
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.shard_votes import Outcome, ShardVotes
 from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods.plan import SHARED_SLOTS, Round
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of

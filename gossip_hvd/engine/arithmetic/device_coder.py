@@ -28,8 +28,8 @@ from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.rows import ROW
-from gossip_hvd.engine.chunks import ChunkState, cut
-from gossip_hvd.engine.coders import EncodingCoder, Outbox, RelativeCoder, rows_in
+from gossip_hvd.engine.arithmetic.chunks import ChunkState, cut
+from gossip_hvd.engine.arithmetic.coders import EncodingCoder, Outbox, RelativeCoder, rows_in
 from gossip_hvd.transport.exchange import Message
 
 

@@ -11,13 +11,13 @@ from collections.abc import Callable
 
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.chunks import narrow_slots
-from gossip_hvd.engine.edits import Edits, clears_pruned, places_in, sample_of
-from gossip_hvd.engine.lead import Lead
-from gossip_hvd.engine.loads import LoadDetector, depends_on_earlier_weights
+from gossip_hvd.engine.arithmetic.chunks import narrow_slots
 from gossip_hvd.engine.notices import Notices
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
+from gossip_hvd.engine.weights.edits import Edits, clears_pruned, places_in, sample_of
+from gossip_hvd.engine.weights.lead import Lead
+from gossip_hvd.engine.weights.loads import LoadDetector, depends_on_earlier_weights
 from gossip_hvd.methods.contract import StepFactors
 from gossip_hvd.methods.plan import WEIGHTS
 

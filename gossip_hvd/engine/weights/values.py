@@ -24,8 +24,8 @@ from gossip_hvd.buffer.mixing import (
     dtype_of,
     scattered,
 )
-from gossip_hvd.engine.deferred import Deferred
-from gossip_hvd.engine.method_arrays import MethodArrays
+from gossip_hvd.engine.weights.deferred import Deferred
+from gossip_hvd.engine.weights.method_arrays import MethodArrays
 from gossip_hvd.methods.contract import RATE, Arrival, Context, Method, Slots, State
 from gossip_hvd.methods.plan import WEIGHTS, Stage
 

@@ -25,13 +25,20 @@ import numpy as np
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.applying import ChunkApplier, can_fuse, too_large
-from gossip_hvd.engine.backward import DeviceSource, Source
-from gossip_hvd.engine.chunks import Buffers, ChunkMessage, ChunkState, Key, SentSnapshot, aligned
-from gossip_hvd.engine.coders import Outbox, coders_of
-from gossip_hvd.engine.device_stage import DeviceStage
+from gossip_hvd.engine.arithmetic.applying import ChunkApplier, can_fuse, too_large
+from gossip_hvd.engine.arithmetic.chunks import (
+    Buffers,
+    ChunkMessage,
+    ChunkState,
+    Key,
+    SentSnapshot,
+    aligned,
+)
+from gossip_hvd.engine.arithmetic.coders import Outbox, coders_of
+from gossip_hvd.engine.arithmetic.device_stage import DeviceStage
+from gossip_hvd.engine.flights.backward import DeviceSource, Source
+from gossip_hvd.engine.flights.spec import RoundSpec
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.methods.plan import SHARED_SLOTS, Stage
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 from gossip_hvd.transport.messages import Expected

@@ -30,11 +30,17 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.buffer.turns import BLOCK
 from gossip_hvd.compression.rows import ROW
-from gossip_hvd.engine.applying import ChunkApplier, finite, policy_of, refusal, too_large
-from gossip_hvd.engine.backward import DeviceSource
-from gossip_hvd.engine.chunks import ChunkState, Key, Kind
-from gossip_hvd.engine.coders import DIVERGED, Coder, Outbox, SparseCoder, diverged
-from gossip_hvd.engine.device_coder import DeviceCoder, QuantizedBatch
+from gossip_hvd.engine.arithmetic.applying import (
+    ChunkApplier,
+    finite,
+    policy_of,
+    refusal,
+    too_large,
+)
+from gossip_hvd.engine.arithmetic.chunks import ChunkState, Key, Kind
+from gossip_hvd.engine.arithmetic.coders import DIVERGED, Coder, Outbox, SparseCoder, diverged
+from gossip_hvd.engine.arithmetic.device_coder import DeviceCoder, QuantizedBatch
+from gossip_hvd.engine.flights.backward import DeviceSource
 from gossip_hvd.methods.contract import Method, Slots
 from gossip_hvd.methods.plan import DELAYED, VARIANCE, Stage
 from gossip_hvd.profiling import MIX, in_range

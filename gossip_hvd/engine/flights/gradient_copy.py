@@ -9,9 +9,9 @@ from typing import cast
 from gossip_hvd.buffer.device import Collector, Event, chunk_batches
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.mixing import dtype_of
-from gossip_hvd.engine.backward import DeviceSource, Source
-from gossip_hvd.engine.chunks import RangeCopy
-from gossip_hvd.engine.values import Values
+from gossip_hvd.engine.arithmetic.chunks import RangeCopy
+from gossip_hvd.engine.flights.backward import DeviceSource, Source
+from gossip_hvd.engine.weights.values import Values
 from gossip_hvd.methods.plan import GRADIENTS
 
 

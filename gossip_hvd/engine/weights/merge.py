@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Literal
 
-from gossip_hvd.engine.gather import gather_for
+from gossip_hvd.engine.flights.gather import gather_for
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.vote import largest_everywhere
-from gossip_hvd.engine.weight_changes import WeightChanges
+from gossip_hvd.engine.weights.weight_changes import WeightChanges
 from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS, Round, Stage, Transfer

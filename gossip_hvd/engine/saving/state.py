@@ -5,7 +5,8 @@ exchange in flight, what this rank has sent is saved. A round is a function of i
 a restart every rank sends the same again and receives what it would have received. So saving does
 not wait for other ranks and does not change the run, and a restarted run has the same bits.
 
-A state whose meaning changes gets a new ``VERSION``; ``engine/state_v1.py`` reads the older ones.
+A state whose meaning changes gets a new ``VERSION``; ``engine/saving/state_v1.py`` reads the older
+ones.
 """
 
 from __future__ import annotations
@@ -21,8 +22,13 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import ALIGN, Layout
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.engine.backward import interleaves
-from gossip_hvd.engine.checking import (
+from gossip_hvd.engine.arithmetic.chunks import SentSnapshot, narrow_slots
+from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.factor_exchange import SavedFactor
+from gossip_hvd.engine.flights.backward import interleaves
+from gossip_hvd.engine.flights.stage import chunks_of
+from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.saving.checking import (
     LARGEST,
     as_bytes,
     is_number,
@@ -31,12 +37,7 @@ from gossip_hvd.engine.checking import (
     require_same,
     take,
 )
-from gossip_hvd.engine.chunks import SentSnapshot, narrow_slots
-from gossip_hvd.engine.engine import Engine
-from gossip_hvd.engine.factor_exchange import SavedFactor
-from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.stage import chunks_of
-from gossip_hvd.engine.state_v1 import completed, is_first, snapshot_of
+from gossip_hvd.engine.saving.state_v1 import completed, is_first, snapshot_of
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods.contract import Context, State, restored
 from gossip_hvd.methods.plan import Round

@@ -21,7 +21,7 @@ import numpy as np
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.buffer.mixing import Array, dtype_of
-from gossip_hvd.engine.deferred import Deferred
+from gossip_hvd.engine.weights.deferred import Deferred
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS
 

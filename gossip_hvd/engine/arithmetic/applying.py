@@ -47,10 +47,10 @@ from gossip_hvd.buffer.mixing import (
     name_of,
 )
 from gossip_hvd.compression.relative import RelativeCodec
-from gossip_hvd.engine.chunks import ChunkState, Kind
-from gossip_hvd.engine.coders import Coder, RelativeCoder, SparseCoder
+from gossip_hvd.engine.arithmetic.chunks import ChunkState, Kind
+from gossip_hvd.engine.arithmetic.coders import Coder, RelativeCoder, SparseCoder
+from gossip_hvd.engine.flights.spec import RoundSpec
 from gossip_hvd.engine.rank_context import JOINED
-from gossip_hvd.engine.spec import RoundSpec
 from gossip_hvd.errors import ConfigError, NotFiniteError, PlanError
 from gossip_hvd.methods.contract import Arrival, Slots
 from gossip_hvd.methods.plan import GRADIENTS, VARIANCE, Stage, Transfer

@@ -26,9 +26,9 @@ from gossip_hvd.buffer.numpy_compat import cast_into
 from gossip_hvd.compression.codec import Codec, Side, key_of
 from gossip_hvd.compression.relative import Distances, RelativeCodec, completed, raise_to
 from gossip_hvd.compression.rows import Rows
-from gossip_hvd.engine.chunks import Arena, ChunkMessage, ChunkState, Key, Kind
-from gossip_hvd.engine.spec import RoundSpec
-from gossip_hvd.engine.values import Values
+from gossip_hvd.engine.arithmetic.chunks import Arena, ChunkMessage, ChunkState, Key, Kind
+from gossip_hvd.engine.flights.spec import RoundSpec
+from gossip_hvd.engine.weights.values import Values
 from gossip_hvd.errors import NotFiniteError
 from gossip_hvd.methods.contract import Slots
 from gossip_hvd.methods.plan import SHARED_SLOTS, VARIANCE

@@ -24,7 +24,13 @@ import numpy as np
 from gossip_hvd.buffer.layout import ChunkGrid, Layout, owner, require_aligned
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.modulo import WIDTHS
-from gossip_hvd.engine.chunks import ChunkState, SentSnapshot, cut, largest_chunk, on_wire
+from gossip_hvd.engine.arithmetic.chunks import (
+    ChunkState,
+    SentSnapshot,
+    cut,
+    largest_chunk,
+    on_wire,
+)
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.methods.plan import Round

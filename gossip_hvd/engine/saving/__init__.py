@@ -1,0 +1,1 @@
+"""How is an engine's state saved, and checked before it is used again?"""
