@@ -16,7 +16,7 @@ from gossip_hvd.adapter import options
 from gossip_hvd.adapter.effects import of_rounds
 from gossip_hvd.analysis.costs.advice import among
 from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD, STEPS_ALONE
-from gossip_hvd.analysis.costs.speeds import NARROWING
+from gossip_hvd.analysis.costs.speeds import QUANTIZED_GOSSIP
 from gossip_hvd.cli import main
 from gossip_hvd.costs import Job, Speeds, Study, in_sites, predict, recommend
 from gossip_hvd.engine.arithmetic.applying import NAN_POLICIES
@@ -95,7 +95,9 @@ def test_auto_and_plan_choose_the_same_row_of_gossip(transfer: float, backward: 
     rows = recommend(job, speeds, backward=backward).rows
     planned = among([one for one in rows if one[0].method.name == "crossover"], 2).choice
     hidden = after_first_gradient(1.0) * backward
-    model = StepModel(1.0, transfer, hidden=hidden, codec=CodecTimes(0.0, 25e6 / 4 / NARROWING))
+    model = StepModel(
+        1.0, transfer, hidden=hidden, codec=CodecTimes(0.0, 25e6 / 4 / QUANTIZED_GOSSIP)
+    )
     configs = candidates(ExchangeConfig("auto", "auto"), Crossover(), 2)
     chosen = select({one: model.steps_needed(one) * model.step(one) for one in configs})
     assert [*chosen.stored().values()] == [of_method(planned.timing), planned.wire_dtype]
@@ -117,7 +119,7 @@ def test_plan_counts_the_steps_of_the_optimizer_that_it_is_given(capsys, monkeyp
     for kind in ("sgd", "adaptive"):
         assert main([*asked.split(), kind]) == 0
         found.append(json.loads(capsys.readouterr().out)["advice"]["arguments"])
-    assert found == ["timing='delayed'", "method='allreduce'"]
+    assert found == ["wire_dtype='int8'", "method='allreduce'"]
 
 
 @pytest.mark.release
@@ -125,15 +127,14 @@ def test_plan_counts_the_steps_of_the_optimizer_that_it_is_given(capsys, monkeyp
     ("transfer", "more", "name"),
     [
         (0.1, "", "allreduce"),
-        (0.6, "", "default"),
         (1.2, "", "accurate"),
-        (2.4, "--late 0.05,1s", "int8"),
+        (2.4, "", "int8"),
         (3.0, "--round-trip 200ms", "delayed-int8"),
         (5.0, "", "int4"),
         (8.0, "", "sparse"),
-        (1.4, "--local 1 --compute-ms 250", "delayed-int4"),
+        (1.8, "--local 1 --compute-ms 250", "delayed-int4"),
         (0.6, "--round-trip 400ms", "delayed"),
-        (0.6, "--framework keras", "default"),
+        (0.6, "--framework keras", "accurate"),
         (0.6, "--equal-gradients", "accurate"),
         (4.0, "--nodes 64", "accurate-4"),
         (50.0, "--nodes 16", "sparse"),

@@ -33,6 +33,13 @@ def test_a_step_waits_for_copies(
     assert found.memory == memory
 
 
+def test_only_the_messages_of_quantized_gossip_cross_pcie() -> None:
+    job = Job.of(4, 1, NBYTES, compute=1.0, pcie=1e8)
+    found = predict(method_of("crossover"), job, INSTANT, "atc", "int4")
+    bytes_per_weight = found.waiting * job.pcie / (NBYTES / 4)
+    assert 1.0 < bytes_per_weight < 1.3
+
+
 def test_plan_takes_the_rate_of_pcie(capsys: pytest.CaptureFixture[str]) -> None:
     given = "--model-mb 10 --compute-ms 1 --method crossover --pcie 80mbit --json"
     assert main(["plan", *given.split()]) == 0

@@ -75,8 +75,9 @@ def _copied(load: Load, job: Job, wire_dtype: str | None, *, late: bool) -> floa
         return load.on_wire(load.touched, job, None)
     if load.exact:
         return load.sent + load.received
-    wire = None if is_encoded(wire_dtype) else wire_dtype  # the host encodes
-    down, up = (load.on_wire(nbytes, job, wire) for nbytes in (load.touched, load.received))
+    down, up = (load.on_wire(nbytes, job, wire_dtype) for nbytes in (load.touched, load.received))
+    if is_encoded(wire_dtype):
+        return down + up  # The GPU encodes, and keeps what it has sent.
     if late or wire_dtype is not None:
         up += down  # what was sent comes back, to be subtracted
     return down + up

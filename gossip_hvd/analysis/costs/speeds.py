@@ -19,7 +19,10 @@ TCP_WINDOW = 3e6
 """Bytes that one TCP connection carries in a round trip, with Linux's default buffers."""
 
 NARROWING = 1e8
-"""Values a second that a core is assumed to quantize, read and mix; a running job measures it."""
+"""Values a second that a core is assumed to quantize, decode and add in an all-reduce."""
+
+QUANTIZED_GOSSIP = 3e8
+"""Values a second that a core quantizes, decodes and mixes in gossip; a running job measures it."""
 
 SELECTING = 2e8
 """Values a second that a core selects from and merges in a sparse sum, while its step waits."""
@@ -109,8 +112,11 @@ def exchange_seconds(load: Load, job: Job, speeds: Speeds) -> float:
 
 def quantizing_seconds(load: Load, job: Job, wire_dtype: str | None) -> float:
     """Seconds of processor time in which each rank encodes and decodes its shard of a stage."""
-    quantized = load.bits or (wire_dtype in NARROW and not load.exact)
-    return load.received / job.itemsize / job.ranks / NARROWING if quantized else 0.0
+    values = load.received / job.itemsize / job.ranks
+    if load.bits:
+        return values / NARROWING
+    on_host = job.pcie is None  # A GPU quantizes gossip by itself.
+    return values / QUANTIZED_GOSSIP if wire_dtype in NARROW and not load.exact and on_host else 0.0
 
 
 def merge_seconds(load: Load, job: Job, speeds: Speeds) -> float:
