@@ -48,16 +48,8 @@ def responses_of(optimizer: Any, model: Model) -> list[StepResponse]:
     if not model.has_local_steps:
         return []
     if optimizer not in _responses:
-        _responses[optimizer] = []
-        try:
-            with outside_the_trace():
-                found = [_rehearse(one, model) for one in stepping_optimizers(optimizer)]
-        except Exception as error:  # The class is the user's, and may need more than a toy.
-            model.cannot_correct_lr(
-                type(optimizer).__name__, f"a trial on a small tensor gave {error!r}"
-            )
-        else:
-            _responses[optimizer] = found
+        _responses[optimizer] = []  # The rehearsal's own steps may ask again.
+        _responses[optimizer] = _rehearse_all(optimizer, model)
     known = _responses[optimizer]
     model.note_optimizer(is_linear=bool(known) and all(one.is_linear for one in known))
     return known
@@ -77,7 +69,21 @@ def clipping_factors(optimizer: Any, own_squares: Array, square_of_all: float) -
     return factors
 
 
-def _rehearse(optimizer: Any, model: Model) -> StepResponse:
+def _rehearse_all(optimizer: Any, model: Model) -> list[StepResponse]:
+    inner = stepping_optimizers(optimizer)
+    # The user's own class may draw random numbers, which would change a job without the option.
+    if not (model.corrects_lr or all(map(is_stock, inner))):
+        return []
+    try:
+        with outside_the_trace():
+            return [*map(_rehearse, inner)]
+    except Exception as error:  # The class is the user's, and may need more than a toy.
+        cause = f"a trial on a small tensor gave {error!r}"
+        model.cannot_correct_lr(type(optimizer).__name__, cause)
+        return []
+
+
+def _rehearse(optimizer: Any) -> StepResponse:
     kind = getattr(optimizer, "_original_class", type(optimizer))
     if is_stock(optimizer) and is_optimizer(optimizer, "SGD"):
         return LINEAR
@@ -89,7 +95,7 @@ def _rehearse(optimizer: Any, model: Model) -> StepResponse:
         if key not in _of_configurations:
             _of_configurations[key] = measure_response(train)
         return _of_configurations[key]
-    if model.corrects_lr and not step_follows_rate(train):
+    if not step_follows_rate(train):
         raise ValueError("its steps are not proportional to its learning rate")
     return measure_response(train)
 

@@ -129,3 +129,16 @@ def test_a_tape_corrects_the_optimizer_that_it_feeds(me: Rank) -> None:
 def test_a_job_without_the_option_is_told(me: Rank) -> None:
     with warned(me, "times shorter than with Horovod", "lr_correction=True"):
         fitted(keras.optimizers.Adam(1e-4), 34)
+
+
+@on_ranks(GRAPH)
+def test_without_the_option_the_users_own_class_takes_no_further_steps(me: Rank) -> None:
+    stepped = set()
+
+    class Recording(keras.optimizers.Adam):
+        def update_step(self, gradient, variable, *rate):
+            stepped.add(tuple(variable.shape))
+            super().update_step(gradient, variable, *rate)
+
+    model = fitted(Recording(1e-4), 2)
+    assert stepped == {tuple(weights.shape) for weights in model.weights}

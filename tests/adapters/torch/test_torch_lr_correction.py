@@ -13,6 +13,7 @@ from rank import Rank
 from ranks import Job, on_ranks
 from torch import nn, optim
 from torch.nn.utils import parameters_to_vector
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from warned import warned
 
 import gossip_hvd.torch as hvd
@@ -166,6 +167,18 @@ def test_a_step_that_raises_leaves_the_users_rate_in_the_state(me: Rank) -> None
 
 
 @on_ranks([Job(2)])
+def test_a_rate_that_is_set_after_a_step_has_raised_stays(me: Rank) -> None:
+    run = Run(lr_correction=True).train(6)
+    run.backward()
+    state = run.optimizer.state[run.model[0].weight]
+    kept, state["exp_avg"] = state["exp_avg"], torch.zeros(3)
+    with pytest.raises(RuntimeError):
+        run.optimizer.step()
+    state["exp_avg"], run.optimizer.param_groups[0]["lr"] = kept, 5e-5
+    assert run.train(2).optimizer.param_groups[0]["lr"] == 5e-5
+
+
+@on_ranks([Job(2)])
 def test_weight_decay_stays_as_under_all_reduce(me: Rank) -> None:
     run = Run(partial(ADAMW, lr=0.01, weight_decay=1.0), (4, 20.0), lr_correction=True)
     run.model[0].register_forward_pre_hook(lambda _, x: x[0] * (torch.arange(32) > 0))
@@ -308,3 +321,30 @@ def test_a_rehearsal_finds_how_an_optimizer_steps(
         divides_decay,
     )
     assert not optimizer.state
+
+
+def test_each_group_is_rehearsed_with_its_own_epsilon() -> None:
+    first, second = (nn.Parameter(torch.ones(3, 3)) for _ in range(2))
+    optimizer = optim.Adam([{"params": [first]}, {"params": [second], "eps": 100.0}])
+    found = behaviours_of(optimizer, for_correction=True).values()
+    assert [one.response.normalization_at(1e-3) for one in found] == [1, 0]
+
+
+def test_an_optimizer_that_takes_only_groups_is_rehearsed() -> None:
+    class ByGroups(optim.Adam):
+        def __init__(self, params):
+            if not all(isinstance(group, dict) and "is_hidden" in group for group in params):
+                raise ValueError("each group needs is_hidden")
+            super().__init__(params)
+
+    optimizer = ByGroups([{"params": [nn.Parameter(torch.ones(3, 3))], "is_hidden": True}])
+    (found,) = behaviours_of(optimizer, for_correction=True).values()
+    assert found.response.normalization_at(1e-3) == 1
+
+
+def test_global_hooks_see_no_step_of_a_rehearsal() -> None:
+    steps, optimizer = [], optim.Adam([nn.Parameter(torch.ones(3, 3))])
+    with register_optimizer_step_post_hook(lambda stepped, *_: steps.append(stepped)):
+        behaviours_of(optimizer, for_correction=False)
+        optimizer.step()
+    assert steps == [optimizer]

@@ -15,12 +15,15 @@ import io
 import random
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from importlib import import_module
 from itertools import pairwise
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch.optim import Optimizer
+
+GLOBAL_STEP_HOOKS = "_global_optimizer_pre_hooks", "_global_optimizer_post_hooks"
 
 SHAPE = (8, 8)
 LOOKS, STEPS = 4, 8
@@ -150,7 +153,12 @@ def twin_of(optimizer: Optimizer, weights: torch.Tensor, switches: Mapping[str, 
     options = {key: value for key, value in (options | dict(switches)).items() if _is_plain(value)}
     inner = [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
     trained = twin_of(inner[0], weights, switches) if inner and "param" not in first else [weights]
-    twin: Optimizer = kind(trained, **{key: options[key] for key in others if key in options})
+    arguments = {key: options[key] for key in others if key in options}
+    try:
+        twin: Optimizer = kind(trained, **arguments)
+    except (TypeError, ValueError, AssertionError, RuntimeError):
+        # Some take only parameter groups, each of which says how it is stepped.
+        twin = kind([{"params": [weights], **switches}], **arguments)
     # Options that it keeps under other names than those of its arguments.
     twin.param_groups[0].update({key: options[key] for key in defaults if key in options})
     if not optimizer.state:
@@ -171,8 +179,12 @@ def _is_plain(value: Any) -> bool:
 
 @contextlib.contextmanager
 def unnoticed(device: torch.device) -> Iterator[None]:
-    """Within it nothing is printed, and the program's random numbers stay as they are."""
+    """Within it nothing is printed, no global step hook runs, and random states are kept."""
     python, numpy = random.getstate(), np.random.get_state()
+    # The dictionaries are replaced, not emptied, since a step may be iterating over them.
+    module = vars(import_module("torch.optim.optimizer"))
+    hooks = {name: module[name] for name in GLOBAL_STEP_HOOKS}
+    module.update({name: {} for name in hooks})
     try:
         with (
             torch.random.fork_rng([device] if device.type == "cuda" else []),
@@ -185,3 +197,4 @@ def unnoticed(device: torch.device) -> Iterator[None]:
     finally:
         random.setstate(python)
         np.random.set_state(numpy)
+        module.update(hooks)

@@ -28,6 +28,9 @@ from gossip_hvd.torch.core.checks.rehearsal import Toy, step_with, twin_of, unno
 DECAY_KEY = re.compile(r"(.*_)?(weight_decay|wd)")
 """The names under which a parameter group holds its weight decay."""
 
+SHAPING = "eps", "betas"
+"""Options that change how a step depends on the gradient, and that a group may set for itself."""
+
 
 class Behaviour(NamedTuple):
     """How an optimizer steps a parameter.
@@ -55,8 +58,10 @@ def behaviours_of(optimizer: Optimizer, *, for_correction: bool) -> dict[int, Be
     known: dict[tuple[Toy, bool], Behaviour] = {}
     found = {}
     for group in optimizer.param_groups:
+        own = tuple((key, group[key]) for key in SHAPING if _is_numbers(group.get(key)))
         for parameter in group["params"]:
-            kind = Toy.of(parameter, group), parameter.dim() > 1
+            toy = Toy.of(parameter, group)
+            kind = toy._replace(switches=toy.switches + own), parameter.dim() > 1
             if kind not in known:
                 known[kind] = _rehearse(optimizer, *kind, for_correction)
             found[id(parameter)] = known[kind]
@@ -68,6 +73,10 @@ def decay_keys(group: Mapping[str, Any]) -> list[str]:
     keys = (key for key in group if isinstance(key, str) and DECAY_KEY.fullmatch(key))
     numbers = (key for key in keys if isinstance(group[key], int | float | torch.Tensor))
     return [key for key in numbers if not isinstance(group[key], bool)]  # decoupled_weight_decay
+
+
+def _is_numbers(value: object) -> bool:
+    return all(map(_is_numbers, value)) if isinstance(value, tuple) else isinstance(value, float)
 
 
 def _rehearse(optimizer: Optimizer, toy: Toy, is_matrix: bool, for_correction: bool) -> Behaviour:

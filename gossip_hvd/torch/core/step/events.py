@@ -208,7 +208,7 @@ class Training:
 
     def step_failed(self) -> None:
         """The step has raised; its round is run as that of a step that was skipped."""
-        self._corrected_rates.restore()
+        self._corrected_rates.restore_after_error()
         if self.model.engine.step_failed():
             self.model.break_off(
                 f"optimizer.step() raised after method {self.model.method.name!r} had prepared the "
