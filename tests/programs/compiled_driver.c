@@ -28,11 +28,14 @@ int gossip_usable(void);
 void gossip_sgd(BUCKET, float, float, float, float, float, float);
 void gossip_variance(BUCKET, float, float, float, float, float, float);
 void gossip_adam(BUCKET, float, float, float, float, float, float, float);
+void gossip_fused_adam(BUCKET, float, float, float, float, float, float, float, float, float, float,
+                       float);
 void gossip_squares(long, const float *const *, const long *, double *);
-void gossip_write(const float *, const int32_t *, long, int, float, const uint32_t *, const float *,
-                  float, void *, uint8_t *, float *);
-void gossip_read(const void *, const uint8_t *, const float *, const int32_t *, long, int, float,
-                 const uint32_t *, float *, float *);
+#define MESSAGE uint8_t *, const int32_t *, long, int, float, const uint32_t *, float *, float *, int
+void gossip_write(MESSAGE, const float *, float);
+void gossip_read(MESSAGE, float *);
+int gossip_mix(MESSAGE, const float *, float, int, long, const long *, float *const *);
+void gossip_round(long, const int32_t *, const float *, float, float, const float *, float *);
 void gossip_scale(const float *, uint8_t *, long, int, int, uint32_t);
 void gossip_unscale(float *, const uint8_t *, long, int, int);
 void gossip_rotate(const float *, uint8_t *, const int64_t *, long, int, const float *,
@@ -116,23 +119,30 @@ static void optimizers(void) {
     floats("variance", 0, out, N);
     gossip_adam(1, &piece, gradients, out, 0.5f, 0.01f, 0.999f, 0.1f, 0.3f, 1e-8f, 0.1f);
     floats("adam", 0, out, N);
+    gossip_fused_adam(1, &piece, gradients, out, 0.5f, 0.01f, 0.99f, 0.01f, 1, 0x1p-126f, 0.999f,
+                      0.1f, 0.3f, 1e-8f, 0.1f);
+    floats("fused_adam", 0, out, N);
 }
 
 static void residues(int bits, float size) {
     float distances[4] = {size / 32, size / 32, size / 4096, size / 32}, near[N];
     float reach = (float)(1 << (bits - 1)) - 2.5f;
     const int32_t sizes[4] = {512, 48, 512, 512};
-    uint32_t heads[8];
-    gossip_write(r, sizes, 4, bits, 0.3f, factors, distances, reach, heads, message, near);
-    gossip_write(x, sizes, 4, bits, 0.3f, factors, distances, reach, heads, message, out);
+    gossip_write(message, sizes, 4, bits, 0.3f, factors, near, distances, 1, r, reach);
+    gossip_write(message, sizes, 4, bits, 0.3f, factors, out, distances, 2, x, reach);
     floats("write", bits, out, N);
-    gossip_read(heads, message, near, sizes, 4, bits, 0.3f, factors, distances, out);
+    gossip_round(4, sizes, distances, 0x1p-126f, 0x1.8p16f, x, out);
+    floats("round", bits, out, N);
+    gossip_read(message, sizes, 4, bits, 0.3f, factors, near, distances, 2, out);
     floats("read", bits, out, N);
     floats("distances", bits, distances, 4);
+    const long place[] = {N, 0, 0};
+    memcpy(out, r, sizeof out);
+    int is_finite = gossip_mix(message, sizes, 4, bits, 0.3f, factors, near, distances, 2, x, 0.5f,
+                               1, 1, place, (float *[]){out});
+    floats("mix", is_finite, out, N);
     /* Nobody reads a row with a value that is not finite. */
-    if (!gossip_finite(N, x)) return;
-    bytes("heads", bits, heads, sizeof heads);
-    bytes("residues", bits, message, N * bits / 8);
+    if (gossip_finite(N, x)) bytes("message", bits, message, 4 * 8 + N * bits / 8);
 }
 
 static void blocks(int bits) {

@@ -240,7 +240,7 @@ def test_buffers_take_at_most_one_shard_more_than_blocking(rank: Rank) -> None:
         for timing in "backward", "blocking":
             ctx = Run(rank, timing=timing, **options).train(3).optimizer.gossip.engine.ctx
             held.append(sum(lane.incoming.nbytes + lane.outgoing.nbytes for lane in ctx.buffers))
-        assert 0 < held[0] - held[1] <= ctx.shard[0].nbytes, options
+        assert 0 < held[1] <= held[0] <= held[1] + ctx.shard[0].nbytes, options
 
 
 def clip(run):
