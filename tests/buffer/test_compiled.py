@@ -142,3 +142,10 @@ def test_aarch64_gives_the_same_bits(tmp_path):
     here = digests(tmp_path / "here", "cc")
     assert len(here) > 200
     assert digests(tmp_path / "arm", CROSS, EMULATOR, "-L", "/usr/aarch64-linux-gnu") == here
+
+
+@needs_gcc
+@pytest.mark.parametrize("path", compiled.sources(), ids=lambda path: path.name)
+def test_every_source_of_the_package_compiles(path):
+    """Otherwise NumPy would take its place, and the other tests would still pass."""
+    subprocess.run(["gcc", "-fsyntax-only", path], check=True)

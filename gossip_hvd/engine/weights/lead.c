@@ -1,6 +1,6 @@
 /* The arithmetic of lead.py for n values, with the same bits: x are the weights, a is the lead. */
 
-#include "../buffer/floats.h"
+#include "../../buffer/floats.h"
 
 /* Weights that are mapped from a file may begin at any byte. */
 typedef float __attribute__((aligned(1))) value;
