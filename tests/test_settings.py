@@ -124,7 +124,7 @@ def test_any_text_is_valid_or_an_error_that_names_the_variable(name: str, text: 
         return
     if isinstance(value, float):
         assert 0 < value <= LONGEST or value == math.inf
-    assert type(value) in (str, int, float, tuple) or value is VARIABLES[name].default
+    assert type(value) in (str, bool, int, float, tuple) or value is VARIABLES[name].default
     assert value != ""
 
 

@@ -110,6 +110,7 @@ def test_no_adapter_assigns_the_state_of_the_method():
 def test_the_surface_exists():
     assert SURFACE - set(vars(Engine)) == {
         "loss",
+        "lr_correction",
         "samples_of",
         "staleness",
         "membership",
