@@ -286,8 +286,8 @@ class PredictedStep:
             out.sqrt_()
         for arguments in after_root:
             _library().gossip_adam(*arguments)
-        for arguments in fused:  # The root above is taken of all places.
-            _library().gossip_fused_adam(*arguments)
+        for of_fused in fused:  # The root above is taken of all places.
+            _library().gossip_fused_adam(*of_fused)
         if remainders := [copy for run in runs for copy in _remainders(run, gradients, out)]:
             self.in_place(remainders, scale)
 
