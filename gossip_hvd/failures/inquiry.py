@@ -161,6 +161,11 @@ class Inquiry:
         # Messages that it sent before it left may still be under way.
         return not facts.key or not isinstance(last, int) or facts.sequence > last
 
+    def has_left_before(self, rank: int, facts: Facts, now: float) -> bool:
+        """Whether this rank has left, and counts fewer named operations than the awaited one."""
+        counts = self._said(rank, now).get("sequences")
+        return isinstance(counts, dict) and facts.key in counts and self.has_left(rank, facts, now)
+
     def phrases(self, ranks: Iterable[int], now: float) -> list[str]:
         """A sentence on each of these ranks of which something is known; those that wait come last.
 

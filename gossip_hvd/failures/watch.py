@@ -241,7 +241,8 @@ class Watch:
             wait.excused = seconds
         # In a fault-tolerant job, ranks count their exchanges differently after a loss.
         waiters = {} if self._members else self._deadlock(wait, facts, now)
-        left = (self._inquiry.has_left(peer, facts, now) for peer in facts.peers)
+        left = [self._inquiry.has_left(peer, facts, now) for peer in facts.peers]
+        left += [self._inquiry.has_left_before(peer, facts, now) for peer in facts.partners]
         known = LongWait(
             seconds,
             wait.margin,
@@ -276,8 +277,9 @@ class Watch:
         busy = [rank for rank in [self._busy_rank(now)] if rank != NOBODY]
         # A fault-tolerant job has no coordinator that would know who is waited for.
         peers = facts.peers or (self._others if self._members else ())
+        gone = [rank for rank in facts.partners if self._inquiry.has_left_before(rank, facts, now)]
         host = self.activity.host
-        phrases = self._inquiry.phrases(dict.fromkeys((*busy, *peers)), now)
+        phrases = self._inquiry.phrases(dict.fromkeys((*gone, *busy, *peers)), now)
         start = f"no progress for {seconds:.0f} s on host {host}: {facts.text}."
         return " ".join([start, *phrases[:PHRASES]])
 

@@ -94,6 +94,12 @@ CASES = {
         code=1,
         says=(*DEADLOCK, "rank 1 waits for allreduce 'torch.test'"),
     ),
+    "a rank ends early": Case(
+        STOPS_EARLY.format(each_step="hvd.allreduce(loss.detach())", at_the_end=""),
+        ranks=2,
+        code=75,
+        says=("rank 0 waits for allreduce", "has left: its program ended", "early stopping"),
+    ),
     "a rank has left": Case(
         LEAVE.format(1, 3), code=1, says=("allreduce 'torch.late' " + LEFT.format(1),)
     ),
