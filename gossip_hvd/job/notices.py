@@ -253,7 +253,7 @@ class Notices:
         """Warn once that the program uses one node's replica, and may expect the averaged model.
 
         Args:
-            what: the program's call, such as ``"model.evaluate"``.
+            what: a clause, such as ``"model.evaluate was called"``.
             remedy: the call that averages the replicas.
         """
         if self._said or self._rank:

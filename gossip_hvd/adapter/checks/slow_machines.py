@@ -113,7 +113,7 @@ def _advice_on_bytes(method: Method) -> str:
     """Return a sentence on how a job with this method could send less, with a space before it."""
     ratio = method.options().get("compression_ratio")
     if ratio is None:
-        return " Or send far fewer bytes, with recipe='sparse'."
+        return " Or send fewer bytes: by recipe='auto', and beyond that by recipe='sparse'."
     if ratio in ("auto", STRONGEST):
         return ""
     return f" Or let compression_ratio='auto' follow the link, up to {STRONGEST}."

@@ -92,7 +92,7 @@ def _watch(version: Keras3) -> None:
     if hasattr(model.fit, "_gossip_hvd"):
         return
     for name in USES:
-        _wrap(model, name, before=functools.partial(_notice, f"model.{name}"))
+        _wrap(model, name, before=functools.partial(_notice, f"model.{name} was called"))
     trainer = next(base for base in model.__mro__ if "fit" in vars(base))
     trainer.fit = following_fit(trainer.fit)
     _wrap(model, "fit", before=_before_fit)
