@@ -1,6 +1,6 @@
 """Compares recipe="auto" with every candidate typed by hand, on real ranks and an emulated link.
 
-    python -m benchmarks.auto_grid                     # ten minutes on two idle cores
+    python -m benchmarks.auto_grid                     # half an hour on two idle cores
     python -m benchmarks.auto_grid --only real two     # the cells whose names have all these words
     python -m benchmarks.auto_grid --save              # rewrites the table in the manual
 

@@ -21,6 +21,8 @@ LENGTHS = STEPS, 230
 
 MEGABITS = round(8e-6 * BERT_BYTES / (TRANSFER_OVER_COMPUTE * SLEEP), 1)
 
+SECTION = "docs/reference/results.md#fine-tuning-with-adamw"
+
 FRAMEWORKS = "", "Keras: "
 """The prefixes of the entrants' names."""
 
@@ -82,4 +84,15 @@ def report(runs: Runs) -> str:
     return markdown(["", "steps", "whole run, s", "test loss", "a step, ms", "speed-up"], rows)
 
 
-TABLES: Tables = {"fine_tuning": lambda: report(read_runs())}
+def sentence(runs: Runs) -> str:
+    """Return README's sentence."""
+    return (
+        "Fine-tuning a tiny BERT with AdamW there, at Horovod's hyperparameters, "
+        f"[reaches Horovod's loss]({SECTION}) **{speed_up(runs):.1f} times as soon**.\n"
+    )
+
+
+TABLES: Tables = {
+    "adamw": lambda: report(read_runs()),
+    "adamw_sentence": lambda: sentence(read_runs()),
+}

@@ -125,7 +125,7 @@ def sentence(runs: Runs) -> str:
     """Return README's sentence."""
     ours, theirs = (100 * finals(runs, by_seed(one), "accuracy").mean() for one in (AUTO, BASELINE))
     return (
-        f"On {RANKS} hosts with a slow link, a small ResNet trains "
+        f"On {RANKS} hosts with a slow link, a small ResNet trains by SGD "
         f"**{speed_up(runs, AUTO, BASELINE):.1f} times as fast as with Horovod in fp16**, to an "
         f"accuracy of {ours:.1f} % against {theirs:.1f} % "
         "([results](docs/reference/results.md#one-option-against-horovod-in-fp16)).\n"
