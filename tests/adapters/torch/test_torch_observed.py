@@ -106,6 +106,8 @@ def require_facts(run: Run, every: list[dict[str, Any]]) -> None:
         assert len(its.logged) == STEPS
         assert "gossip-progress" in its.threads
         mixing = [taken for taken in its.rounds[model] if taken.rule == "mix"]
+        # A round that still sends to a late receiver may end after the next one.
+        mixing.sort(key=lambda taken: taken.number)
         assert [taken.number for taken in mixing] == list(range(STEPS))
         assert [taken.late for taken in mixing] == [1] * (STEPS - 1) + [0]
         for taken in its.rounds[model]:
