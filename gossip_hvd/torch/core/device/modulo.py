@@ -55,7 +55,7 @@ class Received(NamedTuple):
 
 
 class DeviceModulo:
-    """Encodes, decodes and mixes one batch in one round; see ``engine.device_coder.BatchCodec``."""
+    """Encodes, decodes and mixes one batch in one round; see ``device_coder.BatchCodec``."""
 
     def __init__(self, quantizer: Quantizer, key: int, rows: Sequence[Rows]) -> None:
         self._quantizer, self._codec, self._upload = quantizer, quantizer.codec, quantizer.upload
