@@ -35,12 +35,13 @@ class FirstRounds:
         """Note a step, since a loop may make several rounds for one."""
         self._steps.append(engine.reductions)
 
-    def waited(self, engine: Engine, since: float) -> str | None:
+    def waited(self, engine: Engine, since: float, models: int = 1) -> str | None:
         """Note that the program has waited since then.
 
         Args:
             engine: runs the rounds.
             since: seconds of the monotonic clock.
+            models: how many the job has, each with an optimizer of its own.
 
         Returns:
             The sentence, once there were enough rounds and two of them have exchanged something.
@@ -73,7 +74,8 @@ class FirstRounds:
         rounds = min((b - a for a, b in pairwise(self._steps) if b > a), default=1)
         ranks = len(engine.node_ranks)
         each = rounds * (sent - self._sent[begin]) * ranks / (complete - begin)
-        return f"each node sends {amount(each)} in a step{self._overlap(engine)}."
+        which = f" of one of its {models} optimizers" if models > 1 else ""
+        return f"each node sends {amount(each)} in a step{which}{self._overlap(engine)}."
 
     def _overlap(self, engine: Engine) -> str:
         """The end of the sentence: how much of the exchange the computation hides."""

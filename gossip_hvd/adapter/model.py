@@ -526,13 +526,11 @@ class Model:
         # All-reduce keeps replicas equal, and with "none" the user wants them to differ.
         if self.engine.number > number and self.method.needs.drifts:
             self.session.notices.parts(self.merging)
-        if (
-            self._first
-            and (sentence := self._first.waited(self.engine, since))
-            and not self.skipped
-        ):
-            self.session.notices.describes(sentence)
-            self._first = None
+        if self._first:
+            models = len(self.session.watch.activity.recorders)
+            if (sentence := self._first.waited(self.engine, since, models)) and not self.skipped:
+                self.session.notices.describes(sentence)
+                self._first = None
         self.adapter.after_rounds()
 
     def _drive(self, operation: Operation, polls: int | None = None) -> None:

@@ -12,7 +12,6 @@ from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD
 from gossip_hvd.analysis.costs.speeds import PAYLOAD
 from gossip_hvd.analysis.costs.verdict import DEFAULT_OF_RUN, FACTORS, Situation
 from gossip_hvd.commands.tables import console
-from gossip_hvd.methods.sparse import USUAL
 from gossip_hvd.quantities import amount, counted, figure, in_words
 from gossip_hvd.tuning.choices import NODE_LOSS, Choice
 from gossip_hvd.tuning.rule import TOLERANCE
@@ -172,7 +171,7 @@ class Verdict:
         name = best.row.text
         text = ""
         if ratio := best.row.arguments.get("compression_ratio"):
-            name = f"a ratio of {USUAL}"
+            name = "the recipe"
             text = f"run takes the sparse recipe, on this link at a compression ratio of {ratio}. "
         text += f"Cost of {name}: {best.row.accuracy}."
         steps = best.row.steps_on(situation.job.nodes, situation.optimizer)

@@ -9,6 +9,7 @@ from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.observe.account import Account, RoundTaken, StepTaken
 from gossip_hvd.observe.consensus import TAGS, Estimate, WeightSamples
+from gossip_hvd.observe.other_models import OtherModels
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.recorder import Recorder
 
@@ -38,6 +39,7 @@ class ObservedModel:
     Attributes:
         number: rounds posted so far.
         facts: the method, its options and the segments; empty before the first round.
+        others: the steps of the job's other models that the next step of this one covers.
     """
 
     def __init__(self, record: Recorder, wire: Wire | None, every: int) -> None:
@@ -48,6 +50,7 @@ class ObservedModel:
         self._samples: WeightSamples | None = None
         self._taken = self.number = 0
         self.facts: dict[str, Any] = {}
+        self.others = OtherModels()
 
     def news(self, engine: Engine) -> News:
         """What has ended; call it when the program's thread has run rounds."""

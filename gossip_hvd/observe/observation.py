@@ -215,7 +215,12 @@ class Observation:
 
     def _report(self, key: str, news: News) -> None:
         """Add news to the numbers and to the file."""
-        self._totals.add(news.steps, news.rounds)
+        model = self._models[key]
+        steps = [model.others.counted_in(step) for step in news.steps]
+        for other in self._models.values():
+            if other is not model:
+                other.others.add(news.steps)
+        self._totals.add(steps, news.rounds)
         for estimate in news.estimates:
             self._latest[DISTANCE] = estimate.distance
             if self._wanted.segments:
@@ -223,7 +228,7 @@ class Observation:
                 self._latest.update(named)
             self._write("consensus", model=key, **asdict(estimate))
         if self._lines is not None:
-            for step in news.steps:
+            for step in steps:
                 self._lines.write("step", model=key, **facts_of_step(step, self._clock.at))
             for taken in news.rounds:
                 self._lines.write("round", model=key, **facts_of_round(taken, self._clock.at))

@@ -53,7 +53,7 @@ def gain(
         costs = {
             one: model.steps_needed(one) * model.step(one)
             for one in configs
-            if model.late or not one.has_one_peer
+            if model.allows(one)
             if one.stored() != present.stored()  # To the model, blocking is backward timing.
         }
         costs[present] = model.steps_needed(present) * step

@@ -265,7 +265,7 @@ def _wanted(state: LinkState, model: StepModel, *, is_early: bool) -> ExchangeCo
     worse = model._replace(
         transfer=DEAD_BAND * model.transfer, late=model.late and model.late.scaled(DEAD_BAND)
     )
-    allowed = [one for one in state.candidates if model.late or not one.has_one_peer]
+    allowed = [one for one in state.candidates if model.allows(one)]
     if is_early:  # A delay costs accuracy, and is slow to be taken back.
         allowed = [one for one in allowed if one.timing == present.timing]
 

@@ -103,6 +103,10 @@ class StepModel(NamedTuple):
         delayed, one_peer = config.is_delayed, config.has_one_peer
         return gossip_steps(self.nodes, optimizer, delayed=delayed, one_peer=one_peer)
 
+    def allows(self, config: ExchangeConfig) -> bool:
+        """Whether these options are a candidate: one peer is only if nodes are late."""
+        return self.late is not None or not config.has_one_peer
+
     def bits_with(self, config: ExchangeConfig) -> float:
         """Return the bits in which a weight travels with these options."""
         name = config.weights_dtype

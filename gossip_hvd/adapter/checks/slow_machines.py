@@ -109,9 +109,11 @@ class StepTimer:
         return result
 
 
-def _advice_on_bytes(method: Method) -> str:
+def _advice_on_bytes(method: Method, *, knows_auto: bool) -> str:
     """Return a sentence on how a job with this method could send less, with a space before it."""
     ratio = method.options().get("compression_ratio")
+    if ratio is None and knows_auto:
+        return " Or send far fewer bytes by recipe='sparse'."
     if ratio is None:
         return " Or send fewer bytes: by recipe='auto', and beyond that by recipe='sparse'."
     if ratio in ("auto", STRONGEST):
@@ -138,6 +140,7 @@ class SlowMachines:
         warn: takes a topic and a text.
         bytes_sent: returns what this rank has sent to other machines so far.
         method: the model's.
+        knows_auto: whether the job has ``recipe="auto"``, or has been advised of it.
     """
 
     def __init__(
@@ -147,8 +150,9 @@ class SlowMachines:
         warn: Callable[[str, str], None],
         bytes_sent: Callable[[], int],
         method: Method,
+        knows_auto: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._bytes_sent, self._fewer_bytes = bytes_sent, _advice_on_bytes(method)
+        self._bytes_sent, self._method, self._knows_auto = bytes_sent, method, knows_auto
         self._window_began = Totals(0, 0, seconds_of_arithmetic())
         self._link_is_suspect = False
         self._nodes = current.sample_weight.nodes
@@ -298,6 +302,7 @@ class SlowMachines:
         if not (was_suspect and self._link_is_suspect):
             return
         megabits = 8e-6 * nbytes / slowest.compute_seconds
+        fewer_bytes = _advice_on_bytes(self._method, knows_auto=self._knows_auto())
         self._warn(
             "slow link",
             "the link makes the job slower than its fastest machine alone: it computes "
@@ -305,7 +310,7 @@ class SlowMachines:
             f"for {figure(slowest.compute_seconds, 2)} s, but takes {figure(step, 2)} s, and sends "
             f"{amount(nbytes)}. Accumulate the gradients of {math.ceil(longer)} times as many "
             f"batches in a step, or use a link with at least {figure(megabits, 2)} Mbit/s in each "
-            f"direction and a latency well below the time of a step.{self._fewer_bytes}",
+            f"direction and a latency well below the time of a step.{fewer_bytes}",
         )
 
     def _speed_of(self, node: Sequence[int]) -> MachineSpeed:

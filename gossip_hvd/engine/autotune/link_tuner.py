@@ -348,6 +348,8 @@ class LinkTuner(Tuner):
         config, method = self.state.present, self.rounds.method
         if config.timing == BACKWARD and not (self.rounds.backward and self.timer.sees_backward):
             config = config._replace(timing=BLOCKING)
+        elif config.timing == BACKWARD and self.overlaps_only_if_auto:
+            config = config._replace(timing=AUTO)
         if method == self._method:
             return f"{config}"
         return f"method={method.name!r}, bits={method.options()['bits']}, {config}"

@@ -66,10 +66,11 @@ class Tuner:
         changes_options: whether it may ever change them.
         awaits_review: whether ``"auto"`` has yet to complete its first choice.
         slowed: see ``Context``.
+        overlaps_only_if_auto: whether this optimizer would block under ``timing="backward"``.
     """
 
     rounds: RoundRunner
-    changes_options = awaits_review = slowed = False
+    changes_options = awaits_review = slowed = overlaps_only_if_auto = False
 
     def __init__(
         self,

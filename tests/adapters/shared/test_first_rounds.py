@@ -145,3 +145,11 @@ def test_a_program_that_configures_logging_controls_the_line(
     finally:
         log.removeHandler(handler)
         log.setLevel(before)
+
+
+def test_the_line_says_that_its_bytes_are_those_of_one_of_several_optimizers():
+    sim, first = Simulation.of_vector(2, Crossover(), 100_000), FirstRounds()
+    for _ in range(ROUNDS):
+        sim.step(lambda node, weights: np.add(weights, 1, out=weights))
+        line = first.waited(sim.engines[0], time.monotonic(), models=2)
+    assert line == "each node sends 400 KB in a step of one of its 2 optimizers."

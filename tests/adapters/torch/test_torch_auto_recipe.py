@@ -17,6 +17,7 @@ from gossip_hvd.advice import advise_for_attach
 from gossip_hvd.job import session
 from gossip_hvd.job.reports import Reports
 from gossip_hvd.torch import ddp
+from gossip_hvd.torch.large_batch import LARS
 from gossip_hvd.tuning.link_policy import TRIAL
 
 pytestmark = pytest.mark.large_model
@@ -114,3 +115,19 @@ def test_auto_names_a_machine_that_is_always_slower_and_changes_nothing(me: Rank
         assert text.startswith("machine 1 (")
         assert "computes 1.5 times as long" in text
         assert "hvd.BalancedDataLoader" in text
+
+
+@on_ranks([Job(2)])
+def test_the_printed_timing_lets_lars_overlap_as_it_does_under_auto(me: Rank) -> None:
+    def lars(model, _, **options):
+        optimizer = LARS(model.parameters(), 0.1)
+        gossip = wrapped(model, optimizer, **options)
+        for _ in range(TRIAL + 2):
+            optimizer.zero_grad()
+            model(torch.randn(4, 64)).square().mean().backward()
+            optimizer.step()
+        return gossip
+
+    with slow_link(1.0, 0.3) as told:
+        trained(me, lars, steps=1, recipe="auto")
+    assert sum("has chosen timing='auto', wire_dtype='int4'" in line for line in told) == 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
+import time
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -145,3 +146,28 @@ def test_side_jobs_that_fail_cost_one_warning_each(rank: Any) -> None:
     assert "No space left" in disk
     assert "offline" in callback
     assert offline.call_count == 3
+
+
+@on_ranks([Job(2)])
+def test_the_wait_of_one_optimizer_is_no_computation_of_the_other(rank: Any) -> None:
+    layers = [torch.nn.Linear(4, 4), torch.nn.Linear(4, 4)]
+    optimizers = [
+        hvd.DistributedOptimizer(torch.optim.SGD(one.parameters(), 0.01), one.named_parameters())
+        for one in layers
+    ]
+    observation = hvd.observe()
+    for step in range(STEPS):
+        if step == 2:
+            observation.reset()
+        layers[1](layers[0](torch.ones(4))).sum().backward()
+        for optimizer in optimizers:
+            time.sleep(0.1 * rank.rank)
+            optimizer.step()
+            optimizer.zero_grad()
+    values = observation.values()
+    observation.close()
+    parts = "compute", "node_average", "mixing", "exposed_wait"
+    step = values["gossip/step_seconds"]
+    assert sum(values[f"gossip/{part}_seconds"] for part in parts) == pytest.approx(step, rel=0.01)
+    if rank.rank == 0:
+        assert values["gossip/exposed_wait_seconds"] > 0.55 * step

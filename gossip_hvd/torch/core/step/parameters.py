@@ -42,7 +42,7 @@ from gossip_hvd.torch.core.operations.backend import horovod
 from gossip_hvd.torch.core.reduction.gradients import Named
 from gossip_hvd.torch.core.step.corrected_rates import CorrectedRates
 from gossip_hvd.torch.core.step.predicted_tensors import predictions_for
-from gossip_hvd.torch.core.step.prediction import why_unpredicted
+from gossip_hvd.torch.core.step.prediction import PREDICTED, why_unpredicted
 from gossip_hvd.torch.core.step.ready import ReadyGradients
 from gossip_hvd.torch.core.step.sharding import Sharding
 from gossip_hvd.torch.core.step.weight_copies import MemoryWithCopies, WeightCopies, with_copies
@@ -148,6 +148,7 @@ class TrainedParameters:
                 self.early = ReadyGradients(memory, self.of_fields)
             elif is_worth_predicting(layout):
                 self.early = predictions = predictions_for(self._optimizer, memory, self.of_fields)
+                model.engine.tuner.overlaps_only_if_auto = kind not in PREDICTED
                 if predictions and model.corrects_lr:
                     predictions.read_groups = self._rates.groups_by_parameter
         parameters = [by_name[n] for n in names if n in by_name]
