@@ -64,8 +64,8 @@ LEGEND = (
     "For example, a model of 100 MB takes 0.8 s to transfer at 1 Gbit/s. Stay with "
     '`recipe="accurate"`, and add `bits=4` on slower links, in three cases: if you have more than '
     f"{FEW} machines or sites, if each has classes or sources of its own (non-IID data), or "
-    "if your script needs equal gradients on all. An all-reduce waits for every machine, so if more "
-    f'than {FEW} train by SGD and are often late, `recipe="decentralized"` is faster. `plan` '
+    "if your script needs equal gradients on all. An all-reduce waits for every machine, so if "
+    f'more than {FEW} train by SGD and are often late, `recipe="decentralized"` is faster. `plan` '
     "decides for your numbers, including latency and stragglers, and says whether one machine "
     "alone is faster:\n\n```sh\n"
     "python -m gossip_hvd plan --nodes 4 --model-mb 100 --compute-ms 250 --bandwidth 1gbit\n```"

@@ -22,21 +22,29 @@ from gossip_hvd.tuning.config import ExchangeConfig, candidates
 from gossip_hvd.tuning.link_policy import TRIAL
 from gossip_hvd.tuning.step_time import StepModel
 
-TIMED = TRIAL - 2
+TIMED = 2 * TRIAL - 2
 """Steps that count; they fit between two reviews, after one step that does not."""
 
-MOST_REVIEWS = 6
+MOST_STEPS = 200
 
 
 class Job:
-    """The model of a cell, trained with these options of ``DistributedOptimizer``."""
+    """The model of a cell, trained with these options of ``DistributedOptimizer``.
 
-    def __init__(self, cell: Cell, model: SleepingResNet, options: dict[str, Any]) -> None:
+    A job takes over the replicas and the momentum of the one ``before`` it. So its nodes are as far
+    apart as in a long run, which decides how many quantized rows must be sent again.
+    """
+
+    def __init__(
+        self, cell: Cell, model: SleepingResNet, options: dict[str, Any], before: Job | None = None
+    ) -> None:
         self._cell, self._model = cell, model
         self.optimizers: list[Any] = []
         for first in range(cell.optimizers):
             named = [*model.blocks[first :: cell.optimizers].named_parameters()]
             plain = torch.optim.SGD([weight for _, weight in named], 0.1, 0.9, fused=True)
+            if before:
+                plain.state.update(before.optimizers[first].state)
             self.optimizers.append(hvd.DistributedOptimizer(plain, named, **options))
 
     def train(self, steps: int, seed: int) -> None:
@@ -49,15 +57,12 @@ class Job:
                 optimizer.step()
 
     def settle(self) -> tuple[ExchangeConfig, int]:
-        """Train until a review changes nothing; return the options, and the number of changes."""
+        """Train until no review is due soon; return the options, and the number of changes."""
         tuner = self.optimizers[0].gossip.engine.tuner
         seen = [tuner.state.present]
-        for review in range(MOST_REVIEWS):
-            for step in range(TRIAL):
-                self.train(1, seed=2 + TRIAL * review + step)
-                seen.append(tuner.state.present)
-            if seen[-1] == seen[-2]:
-                break
+        while tuner.state.rounds_to_review <= TIMED + 1 and len(seen) < MOST_STEPS:
+            self.train(1, seed=2 + len(seen))
+            seen.append(tuner.state.present)
         return seen[-1], sum(one != before for one, before in zip(seen[1:], seen, strict=False))
 
     def step_seconds(self) -> float:
@@ -67,7 +72,6 @@ class Job:
         began = time.monotonic()
         self.train(TIMED, seed=0)
         seconds = torch.tensor((time.monotonic() - began) / TIMED)
-        hvd.average_parameters(self._model)
         for optimizer in self.optimizers:
             optimizer.gossip.close()
         return float(hvd.allreduce(seconds))
@@ -92,9 +96,11 @@ def measure(cell: Cell, model: SleepingResNet) -> dict[str, Any]:
         least = steps * max(bound.compute, bound.transfer_with(config))
         could_win = all(least < one["steps"] * one["seconds"] for one in by_hand.values())
         if could_win and (cell.is_late or config == chosen or not config.has_one_peer):
-            job = Job(cell, model, {k: v for k, v in config._asdict().items() if v is not None})
+            options = {name: value for name, value in config._asdict().items() if value}
+            job = Job(cell, model, options, before=job)
             job.train(1, seed=2)  # A quantized wire sends its first round at full precision.
             by_hand[str(config)] = {"steps": steps, "seconds": job.step_seconds()}
+    hvd.average_parameters(model)
     found = {"cell": cell.name, "chosen": str(chosen), "changes": changes, "seconds": auto}
     return found | {"by_hand": by_hand}
 

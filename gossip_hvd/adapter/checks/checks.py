@@ -123,7 +123,7 @@ class Checks:
         return engine.tuner.gain_against_lateness(timeline) if engine and self._may_advise else None
 
     def _knows_auto(self) -> bool:
-        """Whether the job has ``recipe="auto"`` or was advised of it; if not, the caller does so."""
+        """Whether the job has ``recipe="auto"`` or was advised of it; else the caller advises."""
         model = self._model()
         has_it = bool(model and model.options.is_auto_recipe)
         return has_it or not self._session.notices.is_first("recipe='auto'")
