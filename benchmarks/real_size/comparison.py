@@ -34,8 +34,9 @@ def measure(name: str, repeats: int = REPEATS, width: int = 64) -> Measured:
     # Those settings of Open MPI help Horovod on slow links only.
     settings = TUNED if row.gigabits <= 1 else {}
     contenders = [
-        Contender("horovod", "real_size", (*words, json.dumps([HOROVOD, ALONE])), settings),
-        Contender("gossip_hvd", "real_size", (*words, json.dumps(row.entrants))),
+        Contender("horovod", "real_size", (*words, json.dumps([HOROVOD])), settings),
+        # Between hosts Horovod's thread keeps a core busy, which would slow the plain program too.
+        Contender("gossip_hvd", "real_size", (*words, json.dumps([*row.entrants, ALONE]))),
     ]
     compiled.status()  # A machine compiles the C loops once, which is no part of a step.
     found: Measured = {"row": name}

@@ -332,6 +332,8 @@ def _reason(
 
 def _with_next_review(state: LinkState, model: StepModel, step: float) -> LinkState:
     probe = min(model.transfer, dry_run_seconds(model.latency)) + 12 * model.latency
+    if state.present.is_delayed:  # The dry run waits for the round in flight.
+        probe += model.transfer_with(state.present) + model.codec.mixing
     if model.late and (state.present.has_one_peer or state.present.is_delayed):
         return postponed(state, model.compute, probe + DRIFT * model.late.many_peers, growth=4)
     return postponed(state, step, probe)

@@ -15,12 +15,14 @@ class RoundTimes(NamedTuple):
             arithmetic. It includes the rounds of the other models that have the same options.
         hidden: of ``compute`` in which backward timing can send; 0 if it cannot.
         own_work: of ``compute`` that this library has taken from the program.
+        idle: of ``compute`` in which the program has needed no core, as while a GPU computes.
     """
 
     compute: float
     waited: float
     hidden: float
     own_work: float = 0.0
+    idle: float = 0.0
 
 
 class StepSample(NamedTuple):
@@ -71,6 +73,7 @@ class RecentSteps(NamedTuple):
         mean_wait: in all rounds that were sampled.
         samples: how many ``StepSample`` the rank with the fewest has.
         load: the bytes of all models that are tuned together, over those of the one that votes.
+        idle: the median of ``RoundTimes``, on the rank that has the least.
     """
 
     compute: float
@@ -84,6 +87,7 @@ class RecentSteps(NamedTuple):
     mean_wait: float = 0.0
     samples: int = 0
     load: float = 1.0
+    idle: float = 0.0
 
 
 class CodecTimes(NamedTuple):

@@ -4,7 +4,8 @@
     delayed              step = compute + part · (max(pipelined(t), compute + work) − compute)
 
 Here t is the time of a round's bytes on that wire, ``work`` is the processor's time for them, and
-``part`` of all steps have a round. Fewer bits do not shorten the latency, and add the trip of the
+``part`` of all steps have a round. Under a delay a thread quantizes, which costs the program only as
+far as it leaves no core idle. Fewer bits do not shorten the latency, and add the trip of the
 receiver's answer. To each step comes the wait for late peers. ``plan`` predicts with the same
 ``exposed`` and ``pipelined``, from the numbers of a cluster (``analysis/costs/prediction.py``).
 """
@@ -75,6 +76,7 @@ class StepModel(NamedTuple):
         late: what late peers cost; None if nothing.
         nodes: how many train together.
         optimizer: its kind.
+        idle: of ``compute`` in which the program needs no core.
     """
 
     compute: float
@@ -91,6 +93,7 @@ class StepModel(NamedTuple):
     late: Lateness | None = None
     nodes: int = 2
     optimizer: OptimizerKind = OptimizerKind.SGD
+    idle: float = 0.0
 
     def step(self, config: ExchangeConfig) -> float:
         """Return the seconds of a step with these options."""
@@ -125,13 +128,14 @@ class StepModel(NamedTuple):
         quantizing = self.codec.quantizing if config.is_quantized else 0.0
         work = self.codec.mixing + quantizing
         if not config.is_delayed:
-            applying = self.codec.mixing + quantizing / 2  # Only encoding comes before the step.
+            # Encoding comes before the step. Decoding comes after it, and mixes in the same pass.
+            applying = max(self.codec.mixing, quantizing / 2)
             wait = exposed(max(transfer, work), latency, self.hidden, applying)
             return self.compute + self.part * (self.overlapping + wait)
         if self.split:
             busy, transfer = self.compute + self.values / SPLITTING, self.split * transfer
             return max(busy, transfer + latency) + TIMELY * transfer + latency
-        busy = self.compute + work
+        busy = self.compute + self.codec.mixing + max(0.0, quantizing - self.idle)
         step = max(busy, pipelined(busy, transfer, latency))
         return self.compute + self.part * (step - self.compute)
 

@@ -224,6 +224,7 @@ class LinkTuner(Tuner):
             mean_wait=fmean(one.waited for one in samples) if samples else 0.0,
             samples=len(samples),
             load=self._load(),
+            idle=usual.idle,
         )
 
     def _leader(self) -> _Leader:
@@ -241,7 +242,8 @@ class LinkTuner(Tuner):
     def _review(self, *, is_early: bool) -> Steps:
         """Measure, change the options if the policy says so, and plan the next review."""
         mine = _StepVote(self._recent_steps(), self._leader())
-        steps, leader = yield from vote(self.rounds, mine, PURPOSE, {"waited", "waits", "samples"})
+        smallest = {"waited", "waits", "samples", "idle"}
+        steps, leader = yield from vote(self.rounds, mine, PURPOSE, smallest)
         if leader.rounds:
             yield from self._follow(leader)
         elif steps.waited == math.inf:
@@ -267,6 +269,7 @@ class LinkTuner(Tuner):
             transfer=0.0,
             wire_dtype=self.state.candidates[0].wire_dtype,
             hidden=steps.hidden * min(1.0, late.compute / steps.compute) if late else steps.hidden,
+            idle=steps.idle,
             part=steps.part,
             late=late,
             nodes=len(self.rounds.ctx.nodes),

@@ -44,7 +44,7 @@ class RoundTimer:
         self._began = self._ended = clock()
         self._cpu_at_begin = self._cpu_at_end = cpu_clock()
         self._cpu = CpuTimes()
-        self._own_work = self._polled = 0.0
+        self._own_work = self._polled = self._busy = 0.0
 
     def backward_begins(self) -> None:
         """Note that the first gradient of a step is ready."""
@@ -67,8 +67,9 @@ class RoundTimer:
         self._began, self._cpu_at_begin = self.clock(), self._cpu_clock()
         self._cpu = self._cpu_at_begin.since(self._cpu_at_end)
         # That thread costs the program time only as far as the program has waited for a core.
-        self._own_work += max(0.0, min(polled - self._polled, self._cpu.queued))
-        self._polled = polled
+        polling, self._polled = max(0.0, polled - self._polled), polled
+        self._own_work += max(0.0, min(polling, self._cpu.queued))
+        self._busy = max(0.0, self._cpu.used - polling) + self._cpu.queued
         if early is not None:  # A loop whose steps cannot be predicted leaves the chunks waiting.
             stage = early.stages[0]
             self._overlaps = 2 * len(stage.waiting) <= len(stage.chunks)
@@ -80,7 +81,8 @@ class RoundTimer:
         hidden = min(began - first, compute) if first is not None and self._overlaps else 0.0
         self.alone = RoundTimes(compute, self.clock() - began, hidden, self._own_work)
         waited, own_work = self.alone.waited + others.waited, self._own_work + others.own_work
-        self.times.append(RoundTimes(compute, waited, max(hidden, others.hidden), own_work))
+        idle = max(0.0, compute - self._busy)
+        self.times.append(RoundTimes(compute, waited, max(hidden, others.hidden), own_work, idle))
         self._first_gradient, self._own_work = None, 0.0
         self._partners = RoundTimes(0.0, 0.0, 0.0)
 

@@ -186,6 +186,7 @@ class Tuner:
             bits=8 * itemsize,
             latency=self._latency,
             hidden=step.hidden,
+            idle=step.idle,
             nodes=len(ctx.nodes),
             optimizer=self.optimizer,
         )
