@@ -90,6 +90,9 @@ class JobGroup(ProcessGroup):  # type: ignore[misc]
     @property
     def _device_types(self) -> list[torch.device]:
         """Those whose tensors it takes; PyTorch asks before it broadcasts a ``state_dict``."""
+        # While it makes a group, PyTorch 2.16 takes a device for a backend that it can record.
+        if self not in dist.distributed_c10d._world.pg_names:
+            return []
         return [torch.device(kind) for kind in ("cpu", "cuda")[: 1 + torch.cuda.is_available()]]
 
     def new_group(self, ranks: Sequence[int], **_: Any) -> JobGroup | None:
