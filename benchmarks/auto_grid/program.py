@@ -1,6 +1,7 @@
 """One rank of ``benchmarks.auto_grid``: runs all entrants of the cells that it is given by name.
 
-Rank 0 prints a line of JSON for each cell. All entrants are timed on the same delays.
+Rank 0 prints a line of JSON for each cell. All entrants are timed in the same rounds, so with the
+same peers, and on the same delays.
 """
 
 from __future__ import annotations
@@ -24,6 +25,9 @@ from gossip_hvd.tuning.step_time import StepModel
 
 TIMED = 2 * TRIAL - 2
 """Steps that count; they fit between two reviews, after one step that does not."""
+
+WARM_UP = 3
+"""Steps of a job with typed options before that; a quantized wire sends the first one in full."""
 
 MOST_STEPS = 200
 
@@ -65,6 +69,12 @@ class Job:
             seen.append(tuner.state.present)
         return seen[-1], sum(one != before for one, before in zip(seen[1:], seen, strict=False))
 
+    def warm_up_until(self, number: int) -> None:
+        """Make the steps before the round with this number."""
+        for optimizer in self.optimizers:
+            optimizer.gossip.begin_at(number - WARM_UP)
+        self.train(WARM_UP, seed=2)
+
     def step_seconds(self) -> float:
         """Return the mean step of all ranks, and end the job."""
         hvd.barrier()
@@ -86,6 +96,7 @@ def measure(cell: Cell, model: SleepingResNet) -> dict[str, Any]:
     """Time ``"auto"``, and each candidate that could be the best by its bytes and its sleep."""
     job = Job(cell, model, {"recipe": "auto"})
     chosen, changes = job.settle()
+    settled_at = job.optimizers[0].gossip.round
     auto = job.step_seconds()
     transfer = 32 * sum(weight.numel() for weight in model.parameters()) / (1e6 * cell.megabits)
     bound = StepModel(SLEEP * multiples(cell, TIMED, 0).mean(), transfer, nodes=hvd.size())
@@ -98,7 +109,7 @@ def measure(cell: Cell, model: SleepingResNet) -> dict[str, Any]:
         if could_win and (cell.is_late or config == chosen or not config.has_one_peer):
             options = {name: value for name, value in config._asdict().items() if value}
             job = Job(cell, model, options, before=job)
-            job.train(1, seed=2)  # A quantized wire sends its first round at full precision.
+            job.warm_up_until(settled_at)
             by_hand[str(config)] = {"steps": steps, "seconds": job.step_seconds()}
     hvd.average_parameters(model)
     found = {"cell": cell.name, "chosen": str(chosen), "changes": changes, "seconds": auto}

@@ -15,6 +15,7 @@ import subprocess
 import sys
 import time
 
+from benchmarks.auto_grid import comparison as auto_grid
 from benchmarks.figures import plots
 from benchmarks.figures.parts import PARTS
 from benchmarks.figures.tables import TABLES
@@ -57,7 +58,7 @@ def main() -> str | None:
     plots.draw()
     headline.plot()
     papers.plot()
-    for page, text in outdated(TABLES | headline.TABLES | papers.TABLES).items():
+    for page, text in outdated(TABLES | headline.TABLES | papers.TABLES | auto_grid.TABLES).items():
         page.write_text(text, encoding="utf-8")
         print(f"{page.relative_to(ROOT)}: rewritten")
     print(f"figures: {len(names)} parts in {(time.monotonic() - began) / 60:.0f} minutes")

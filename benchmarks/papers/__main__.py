@@ -5,7 +5,7 @@
     python -m benchmarks.papers --save               # on a clean commit; rewrites the pages
     python -m benchmarks.papers --trial SGP steps=100 megabits=20    # one run with the seed 0
 
-Each run is stored when it ends, and a stored run is not repeated.
+Each whole run is stored when it ends, and a stored run is not repeated.
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ import sys
 from pathlib import Path
 from typing import get_type_hints
 
-from benchmarks.papers import fine_tuning, late_machines, methods, slow_link
+from benchmarks.papers import fine_tuning, late_machines, methods, slow_link, summary
 from benchmarks.papers.cases import SAVED, Case, read_runs
 from benchmarks.papers.entrants import ENTRANTS
 from benchmarks.papers.launch import launch, measure
 from benchmarks.race.saving import ROOT, about
+from benchmarks.real_size import comparison as real_size
 from benchmarks.testbed import exit_on_sigterm, refusal
 from tools.tables import Tables, outdated
 
@@ -30,7 +31,14 @@ PARTS = {
     "methods": methods,
 }
 
-TABLES: Tables = {name: table for part in PARTS.values() for name, table in part.TABLES.items()}
+REAL_SIZE = "real_size"
+"""A further part, which times steps and not whole runs, and has a file of its own."""
+
+TABLES: Tables = {
+    name: table
+    for part in (*PARTS.values(), real_size, summary)
+    for name, table in part.TABLES.items()
+}
 
 
 def plot() -> None:
@@ -39,6 +47,13 @@ def plot() -> None:
     for part in slow_link, methods:
         if runs.keys() >= {*part.cases()}:
             part.plot(runs)
+
+
+def write_pages() -> None:
+    """Rewrite the pictures, and the tables of README and Results."""
+    plot()
+    for page, text in outdated(TABLES).items():
+        page.write_text(text, encoding="utf-8")
 
 
 def trial_of(name: str, *settings: str) -> Case:
@@ -65,7 +80,9 @@ def options() -> argparse.ArgumentParser:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--parts", nargs="+", choices=PARTS, default=[*PARTS])
+    parser.add_argument(
+        "--parts", nargs="+", choices=[*PARTS, REAL_SIZE], default=[*PARTS, REAL_SIZE]
+    )
     parser.add_argument(
         "--only", choices=("timed", "untimed"), help="the untimed runs need no idle machine"
     )
@@ -93,20 +110,21 @@ def main() -> str | None:
             return f"papers: --trial: {error}"
         launch([trial], file.with_name("papers-trials.jsonl"))
         return None
+    parts = [name for name in given.parts if name in PARTS]
     if given.only or given.matching:
-        cases = [case for name in given.parts for case in PARTS[name].cases()]
+        cases = [case for name in parts for case in PARTS[name].cases()]
         if given.only:
             cases = [case for case in cases if case.is_timed == (given.only == "timed")]
         measure([case for case in cases if given.matching in case.entrant], file)
         return None
-    for name in given.parts:
+    if REAL_SIZE in given.parts:
+        print(real_size.run(save=given.save))
+    for name in parts:
         measure(PARTS[name].cases(), file)
         print(PARTS[name].report(read_runs(file)))
     print(f"The runs are in {file}; delete its lines to measure again.")
     if given.save:
-        plot()
-        for page, text in outdated(TABLES).items():
-            page.write_text(text, encoding="utf-8")
+        write_pages()
     return None
 
 

@@ -34,8 +34,8 @@ class Case(NamedTuple):
         ranks: of the job.
         sleep: seconds to which forward and backward are stretched; see ``Stretch``.
         delays: a pattern of ``benchmarks.delays``, by which the sleep is multiplied.
-        task: "images" for the ResNet, "perceptron" for a cheaper model of them, "text" for a
-            transformer that learns from scratch, or "bert" for a pretrained one.
+        task: "images" for the ResNet, "perceptron" for a cheaper model of them, or "bert" for a
+            pretrained transformer.
     """
 
     entrant: str
@@ -60,7 +60,7 @@ class Case(NamedTuple):
     @property
     def data(self) -> str:
         """The name of the data set."""
-        return {"text": "text", "bert": "docstrings"}.get(self.task, "images")
+        return "docstrings" if self.task == "bert" else "images"
 
     @property
     def sleeps(self) -> np.ndarray:

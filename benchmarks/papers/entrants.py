@@ -55,7 +55,7 @@ class Entrant:
 
 EXPONENTIAL = {"base": "gossip", "topology": "one_peer_exponential"}
 GOSSIPGRAD = {"method": "gossipgrad", "timing": "delayed"}
-AGA = {"method": "gossip_aga", "initial": 4, "warm_up": 100}
+AGA = {"method": "gossip_aga", "initial": 4, "warm_up": 33}
 
 METHODS = {
     "Horovod": Entrant(HOROVOD),
@@ -72,7 +72,7 @@ METHODS = {
 }
 """The methods of the papers, and Horovod with equal bits."""
 
-AUTO, INT4 = '`recipe="auto"`', '`wire_dtype="int4"`'
+AUTO, INT4 = '`recipe="auto"`', '`timing="delayed", wire_dtype="int4"`'
 CORRECTED = '`recipe="auto", lr_correction=True`'
 CORRECTED_INT4 = '`timing="delayed", wire_dtype="int4", lr_correction=True`'
 POWERSGD = {f"PowerSGD, rank {rank}": Entrant(DDP, {"rank": rank}) for rank in (2, 4, 8)}
@@ -81,7 +81,7 @@ ENTRANTS = {
     **METHODS,
     **POWERSGD,
     AUTO: Entrant(OURS, {"recipe": "auto"}),
-    INT4: Entrant(OURS, {"wire_dtype": "int4"}),
+    INT4: Entrant(OURS, {"timing": "delayed", "wire_dtype": "int4"}),
     CORRECTED: Entrant(OURS, {"recipe": "auto", "lr_correction": True}),
     CORRECTED_INT4: Entrant(
         OURS, {"timing": "delayed", "wire_dtype": "int4", "lr_correction": True}

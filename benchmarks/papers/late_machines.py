@@ -2,7 +2,7 @@
 
 Sixteen nodes exchange over shared memory, so the link is no bottleneck. They train the perceptron,
 since two cores are too few for so many ResNets. All entrants get the same delays.
- All settings were fixed before the runs, in trials with the seed 0.
+All settings were fixed before the runs, in trials with the seed 0.
 """
 
 from __future__ import annotations
@@ -97,15 +97,15 @@ def simulated_table() -> str:
     return markdown(head, ([*first, *cells] for first, cells in lines.items()))
 
 
-def sentence(runs: Runs) -> str:
-    """Return README's sentence."""
-    speed_up = _speed_ups(runs).mean()
+def summary(runs: Runs) -> tuple[float, float]:
+    """Return the mean speed-up of whole runs, and the points of accuracy that it costs."""
     ours, theirs = (100 * _finals(runs, name, "accuracy").mean() for name in (AUTO, "Horovod"))
-    return (
-        f"If {NODES} machines on a fast link are [now and then late]"
-        f"(docs/reference/results.md#late-machines), {AUTO} trains {speed_up:.1f} times as "
-        f"fast as Horovod, to an accuracy of {ours:.1f} % against {theirs:.1f} %.\n"
-    )
+    return float(_speed_ups(runs).mean()), float(theirs - ours)
+
+
+def punctual_speed_up(runs: Runs) -> float:
+    """Return Horovod's step divided by ours, if no machine is late."""
+    return float(runs[case("Horovod", "none")]["step"] / runs[case(AUTO, "none")]["step"])
 
 
 def report(runs: Runs) -> str:
@@ -117,5 +117,4 @@ TABLES: Tables = {
     "late_runs": lambda: whole_table(read_runs()),
     "late_steps": lambda: steps_table(read_runs()),
     "late_simulated": simulated_table,
-    "late_sentence": lambda: sentence(read_runs()),
 }

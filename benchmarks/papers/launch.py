@@ -26,7 +26,6 @@ from benchmarks.race.launch import environment_of, horovodrun
 from benchmarks.race.saving import ROOT, about
 from benchmarks.testbed import Testbed
 from gossip_hvd.analysis.simulation.problems.fashion import fashion_samples
-from gossip_hvd.analysis.simulation.problems.library import library_samples
 from gossip_hvd.analysis.simulation.problems.samples import Samples
 from gossip_hvd.buffer import compiled
 
@@ -60,7 +59,7 @@ def prepare_bert() -> Samples:
     return samples
 
 
-SAMPLES = {"images": fashion_samples, "text": library_samples, "docstrings": prepare_bert}
+SAMPLES = {"images": fashion_samples, "docstrings": prepare_bert}
 
 
 def save_samples(data: str) -> None:
@@ -86,7 +85,7 @@ def launch(cases: Sequence[Case], file: Path) -> None:
     variables = {} if entrant.gossips else dict(TUNED)
     if not entrant.gossips and (case.sleep or not case.megabits):
         variables |= CYCLE
-    if not entrant.gossips and case.sleep and case.megabits:
+    if not entrant.gossips and case.megabits:
         variables |= RING
     variables |= OFFLINE
     hosts = case.ranks // entrant.node_size if case.megabits else 1

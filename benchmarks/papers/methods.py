@@ -12,7 +12,7 @@ from tools.tables import Tables, markdown
 SEEDS = 1, 2, 3
 """The seed 0 is for trials."""
 
-EPOCHS, MEGABITS = 3, 20
+EPOCHS, MEGABITS = 1, 20
 STEPS = EPOCHS * (60_000 // (RANKS * BATCH))
 
 
@@ -53,8 +53,8 @@ def sentence(runs: Runs) -> str:
     speed_ups = [speed_up(runs, name) for name in papers]
     return (
         "[When all send float32](docs/reference/results.md#the-papers-methods-against-horovod), "
-        "the papers' methods with their defaults train that ResNet "
-        f"{min(speed_ups):.1f} to {max(speed_ups):.1f} times as fast as Horovod.\n"
+        "the papers' methods with their defaults train the tiny ResNet "
+        f"{min(speed_ups):.1f} to {max(speed_ups):.1f} times as fast as Horovod with the ring.\n"
     )
 
 

@@ -1,4 +1,4 @@
-"""``recipe="auto"`` against Horovod in fp16 and PowerSGD: the cases, their tables and the picture.
+"""``recipe="auto"`` against Horovod in fp16 and PowerSGD: the cases, their table and the picture.
 
 The testbed has the proportions of ResNet-50 on gigabit Ethernet: one float32 copy of the model
 takes five times as long on the link as a step computes.
@@ -10,12 +10,13 @@ import numpy as np
 
 from benchmarks.papers.cases import SAVED, Case, Runs, finals, read_runs
 from benchmarks.papers.entrants import AUTO, INT4, MODEL_BYTES, POWERSGD, RANKS
+from benchmarks.papers.time_to_loss import TimeToLoss, time_to_loss
 from benchmarks.studies.claims import Interval
 from benchmarks.studies.pictures import COLOURS, MARKERS, picture
 from tools.tables import Tables, markdown
 
 SEEDS = 1, 2, 3, 4, 5
-STEPS, TEXT_STEPS, TIMED_STEPS = 400, 300, 50
+STEPS, LONGER, TIMED_STEPS = 400, 480, 50
 SLEEP, TRANSFER_OVER_COMPUTE = 0.3, 5
 
 MEGABITS = round(8e-6 * MODEL_BYTES / (TRANSFER_OVER_COMPUTE * SLEEP), 2)
@@ -41,15 +42,9 @@ def by_seed(name: str) -> list[Case]:
     return untimed if name in POWERSGD else [on_link(name), *untimed[1:]]
 
 
-def on_text(name: str) -> list[Case]:
-    """Return the runs of the transformer, which PowerSGD has none of."""
-    seeds = SEEDS if name in (AUTO, BASELINE) else ()
-    return [Case(WITHOUT_LINK.get(name, name), seed, TEXT_STEPS, task="text") for seed in seeds]
-
-
-def on_fast_link(name: str) -> Case:
-    """Return a short run on a link that is ten times as fast."""
-    return Case(name, SEEDS[0], TIMED_STEPS, round(10 * MEGABITS, 1), sleep=SLEEP)
+def longer() -> list[Case]:
+    """Return our longer runs, for the time to Horovod's loss."""
+    return [case._replace(steps=LONGER) for case in by_seed(AUTO)]
 
 
 ALONE = Case("Horovod", SEEDS[0], TIMED_STEPS, ranks=1, sleep=SLEEP)
@@ -57,10 +52,13 @@ ALONE = Case("Horovod", SEEDS[0], TIMED_STEPS, ranks=1, sleep=SLEEP)
 
 def cases() -> list[Case]:
     """Return all runs."""
-    found = []
-    for name in PYTORCH:
-        found += [on_link(name), *by_seed(name), *on_text(name), on_fast_link(name)]
-    return [*found, *map(on_link, KERAS), ALONE]
+    found = [case for name in PYTORCH for case in (on_link(name), *by_seed(name))]
+    return [*found, *longer(), *map(on_link, KERAS), ALONE]
+
+
+def until_loss(runs: Runs) -> TimeToLoss:
+    """Return what ``"auto"`` needs for Horovod's mean loss."""
+    return time_to_loss(runs, by_seed(BASELINE), by_seed(AUTO), longer())
 
 
 def whole_seconds(runs: Runs, name: str) -> float:
@@ -84,7 +82,7 @@ def _against_baseline(own: np.ndarray, theirs: np.ndarray, digits: int) -> str:
     return f"{own.mean():.{digits}f} ({gap})"
 
 
-def table(runs: Runs) -> str:
+def report(runs: Runs) -> str:
     """Return the whole runs under PyTorch and Keras."""
     rows = []
     for name in (*PYTORCH, *KERAS):
@@ -102,33 +100,13 @@ def table(runs: Runs) -> str:
             ]
         )
     head = ["", "whole run, s", "speed-up", "final accuracy, %", "test loss", "a step, ms"]
-    alone = f"A step of one machine alone takes {1e3 * runs[ALONE]['later_step']:.0f} ms."
-    return f"{markdown(head, rows)}\n{alone}\n"
-
-
-def further_table(runs: Runs) -> str:
-    """Return the transformer's loss, and the step on the faster link."""
-    theirs = finals(runs, on_text(BASELINE), "loss")
-    rows = [
-        [
-            name,
-            _against_baseline(finals(runs, text, "loss"), theirs, 3) if text else "",
-            f"{1e3 * runs[on_fast_link(name)]['later_step']:.0f}",
-        ]
-        for name in PYTORCH
-        for text in [on_text(name)]
-    ]
-    return markdown(["", "transformer: test loss", "as on 10 Gbit/s: a step, ms"], rows)
-
-
-def sentence(runs: Runs) -> str:
-    """Return README's sentence."""
-    ours, theirs = (100 * finals(runs, by_seed(one), "accuracy").mean() for one in (AUTO, BASELINE))
+    found, loss = until_loss(runs), finals(runs, longer(), "loss").mean()
     return (
-        f"On {RANKS} hosts with a slow link, a small ResNet trains by SGD "
-        f"**{speed_up(runs, AUTO, BASELINE):.1f} times as fast as with Horovod in fp16**, to an "
-        f"accuracy of {ours:.1f} % against {theirs:.1f} % "
-        "([results](docs/reference/results.md#one-option-against-horovod-in-fp16)).\n"
+        f"{markdown(head, rows)}\nWith {LONGER} steps, {AUTO} ends at a loss of {loss:.3f} after "
+        f"{runs[longer()[0]]['seconds'][-1]:.0f} s. On the line through its two runs, it reaches "
+        f"Horovod's loss after {found.steps:.0f} steps and {found.seconds:.0f} s, which is "
+        f"**{found.speed_up:.2f} times as soon**. A step of one machine alone takes "
+        f"{1e3 * runs[ALONE]['later_step']:.0f} ms.\n"
     )
 
 
@@ -147,13 +125,4 @@ def plot(runs: Runs) -> None:
         axes.legend(frameon=False, loc="lower right")
 
 
-def report(runs: Runs) -> str:
-    """Return all tables."""
-    return f"{table(runs)}\n{further_table(runs)}"
-
-
-TABLES: Tables = {
-    "slow_link": lambda: table(read_runs()),
-    "slow_link_further": lambda: further_table(read_runs()),
-    "slow_link_sentence": lambda: sentence(read_runs()),
-}
+TABLES: Tables = {"slow_link": lambda: report(read_runs())}

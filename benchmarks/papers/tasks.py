@@ -1,4 +1,4 @@
-"""What PyTorch's entrants train: a ResNet or a perceptron on images, and two transformers."""
+"""What PyTorch's entrants train: a ResNet or a perceptron on images, and a transformer on text."""
 
 from __future__ import annotations
 
@@ -21,7 +21,6 @@ from benchmarks.papers.entrants import (
     PERCEPTRON_RATE,
     WEIGHT_DECAY,
 )
-from gossip_hvd.torch.problems.transformer import Transformer
 
 
 def convolution(inputs: int, outputs: int, size: int = 3, stride: int = 1) -> nn.Module:
@@ -101,8 +100,6 @@ TASKS = {
     "perceptron": Task(
         perceptron, partial(torch.optim.SGD, lr=PERCEPTRON_RATE, momentum=MOMENTUM), BATCH
     ),
-    # The rate is the best one for all-reduce with this global batch, in the study ``text``.
-    "text": Task(partial(Transformer, 128, 64), partial(torch.optim.AdamW, lr=4e-3), 4),
     "bert": Task(
         bert, partial(torch.optim.AdamW, lr=BERT_RATE, weight_decay=BERT_DECAY), BERT_BATCH
     ),

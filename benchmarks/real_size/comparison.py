@@ -7,16 +7,21 @@ of steps under ``recipe="auto"`` is paired with one of Horovod.
 from __future__ import annotations
 
 import json
+import math
+import time
 from collections.abc import Iterable
+from statistics import fmean, median
 from typing import Any
 
-from benchmarks.curve.report import ms, ratio
+from benchmarks.curve.report import ms, spread
 from benchmarks.race.contenders import TUNED, Contender
 from benchmarks.race.launch import Bench
 from benchmarks.race.saving import ResultFile, load
 from benchmarks.race.turns import in_turns
-from benchmarks.real_size.rows import ALONE, AUTO, HOROVOD, OURS, ROWS, SLEEP
+from benchmarks.real_size.rows import ALONE, AUTO, HOROVOD, INT4, OURS, ROWS, SLEEP
+from benchmarks.real_size.shapes import resnet_50
 from gossip_hvd.buffer import compiled
+from gossip_hvd.engine.autotune.codec_timer import seconds_per_value
 from tools.tables import Tables, markdown
 
 REPEATS, STEM = 3, "real-size"
@@ -47,13 +52,38 @@ def measure(name: str, repeats: int = REPEATS, width: int = 64) -> Measured:
     return found
 
 
+def speed_ups(row: Measured, figure: str = "step") -> list[float]:
+    """Return Horovod's time over that of ``"auto"``, turn by turn."""
+    return [
+        theirs[figure] / own[figure] for theirs, own in zip(row[HOROVOD], row[AUTO], strict=True)
+    ]
+
+
+def codec_seconds(width: int) -> float:
+    """Return how long the two loops of the int4 codec take by themselves, for the whole model."""
+    weights = sum(math.prod(shape) for block in resnet_50(width) for shape in block)
+    return weights * median(seconds_per_value(time.perf_counter).quantizing for _ in range(9))
+
+
+def saved_table() -> str:
+    """Return the table for Results, and what int4 adds where the link is no bottleneck."""
+    saved = load(STEM)
+    fast = next(row for row in saved["rows"] if row["row"] == "fast")
+    int4, alone = (fmean(block["step"] for block in fast[name]) for name in (INT4, ALONE))
+    return (
+        f"{table(saved['rows'])}\nAt 10 Gbit/s int4 adds {1e3 * (int4 - alone):.0f} ms to a step, "
+        f"which is {(int4 - alone) / saved['codec']:.1f} times the {1e3 * saved['codec']:.0f} ms "
+        "that the codec's two loops take by themselves.\n"
+    )
+
+
 def table(rows: Iterable[Measured], figure: str = "step") -> str:
     """Return the milliseconds of a step, or with ``"cpu"`` its processor time."""
     entrants, lines = (ALONE, HOROVOD, *OURS), []
     for row in rows:
         seconds = {name: [block[figure] for block in row.get(name, ())] for name in entrants}
         cells = [ms(blocks) if blocks else "" for blocks in seconds.values()]
-        speed_up = ratio(seconds[HOROVOD], seconds[AUTO])
+        speed_up = spread(speed_ups(row, figure), 2)
         lines.append([ROWS[row["row"]].title, *cells, f"**{speed_up}**"])
     return markdown(["ms a step", *entrants, f"speed-up of {AUTO}"], lines)
 
@@ -63,8 +93,8 @@ def run(*, save: bool, names: Iterable[str] = ROWS, repeats: int = REPEATS, widt
     file = ResultFile("real_size", STEM)
     rows = [measure(name, repeats, width) for name in names]
     if save:
-        file.write({"rows": rows})
+        file.write({"rows": rows, "codec": codec_seconds(width)})
     return f"{table(rows)}\nIn processor time:\n{table(rows, 'cpu')}"
 
 
-TABLES: Tables = {"real_size": lambda: table(load(STEM)["rows"])}
+TABLES: Tables = {"real_size": saved_table}

@@ -47,9 +47,10 @@ class _Block(keras.layers.Layer):  # type: ignore[misc]
         return block(x, *map(tf.convert_to_tensor, self._tensors))
 
     def _gradients(self, upstream: Any) -> list[Any]:
-        upstream, at = self._after_sleep(self._sleeps[1], upstream)
-        slices = [self._noise[at : at + math.prod(shape)] for shape in self._shapes]
-        return [upstream, *map(tf.reshape, slices, map(tuple, self._shapes))]
+        with tf.name_scope("gradient_tape"):  # as TensorFlow names the gradients of its own layers
+            upstream, at = self._after_sleep(self._sleeps[1], upstream)
+            slices = [self._noise[at : at + math.prod(shape)] for shape in self._shapes]
+            return [upstream, *map(tf.reshape, slices, map(tuple, self._shapes))]
 
     def _after_sleep(self, seconds: float, x: Any) -> tuple[Any, Any]:
         """Return x and a random index of the noise; like a kernel, the operation is stateless."""

@@ -4,8 +4,8 @@
     delayed              step = compute + part · (max(pipelined(t), compute + work) − compute)
 
 Here t is the time of a round's bytes on that wire, ``work`` is the processor's time for them, and
-``part`` of all steps have a round. Under a delay a thread quantizes, which costs the program only as
-far as it leaves no core idle. Fewer bits do not shorten the latency, and add the trip of the
+``part`` of all steps have a round. Under a delay a thread quantizes, which costs the program only
+as far as it leaves no core idle. Fewer bits do not shorten the latency, and add the trip of the
 receiver's answer. To each step comes the wait for late peers. ``plan`` predicts with the same
 ``exposed`` and ``pipelined``, from the numbers of a cluster (``analysis/costs/prediction.py``).
 """

@@ -16,8 +16,7 @@ from tools.tables import outdated
 def test_the_pages_show_the_stored_runs():
     assert not outdated(command.TABLES), "run: make results ARGS=--only"
     pages = (ROOT / "README.md").read_text() + (ROOT / "docs/reference/results.md").read_text()
-    names = [name for part in command.PARTS.values() for name in part.TABLES]
-    assert [name for name in names if pages.count(f"<!-- table: {name} -->") != 1] == []
+    assert [name for name in command.TABLES if pages.count(f"<!-- table: {name} -->") != 1] == []
 
 
 def test_each_case_has_one_run_on_a_clean_commit():
@@ -43,11 +42,15 @@ def test_a_row_has_the_speed_up_of_whole_runs_and_the_paired_difference_in_accur
         ours = case.entrant in (AUTO, INT4)
         accuracy = 0.8 + case.seed / 100 - 0.002 * ours
         seconds = 100 if ours else 400 if case.megabits else 1
-        return {"seconds": [seconds], "accuracy": [accuracy], "loss": 0.5, "later_step": 0.25}
+        loss = 0.5 if ours else 0.49
+        if case.steps == slow_link.LONGER:
+            seconds, loss = 120, 0.48
+        return {"seconds": [seconds], "accuracy": [accuracy], "loss": loss, "later_step": 0.25}
 
-    table = slow_link.table({case: run_of(case) for case in slow_link.cases()})
+    table = slow_link.report({case: run_of(case) for case in slow_link.cases()})
     assert f"| {AUTO} | 100 | 4.00 | 82.80 (−0.20 ±0.00) | 0.500 | 250 |" in table
     assert "| PowerSGD, rank 2 | *488* | 0.82 |" in table, "50 steps in 400 s, and 350 of 250 ms"
+    assert "after 440 steps and 110 s, which is **3.64 times as soon**" in table
 
 
 def test_a_trial_is_described_by_words():

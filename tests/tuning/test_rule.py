@@ -95,6 +95,13 @@ def test_the_librarys_own_work_is_no_computation():
     assert decision.after == pytest.approx(0.229 + 0.13)
 
 
+@pytest.mark.parametrize(("idle", "expected"), [(0.0, "backward"), (0.18, "delayed")])
+def test_a_delay_hides_the_quantization_only_if_a_core_is_idle(idle, expected):
+    """ResNet-50 at 1 Gbit/s, on the host of a GPU and on one that computes itself."""
+    model = StepModel(0.27, 0.93, hidden=0.26, codec=CodecTimes(0.04, 0.12), idle=idle)
+    assert review(start(), model, own_work=0.04)[1].config.timing == expected
+
+
 def test_after_a_wrong_prediction_it_tries_the_next_candidate_and_keeps_the_best():
     model, state, decisions = StepModel(1.0, 2.0, hidden=0.6), start(), []
     unforeseen = {"backward": 0.3, "delayed": 0.5}

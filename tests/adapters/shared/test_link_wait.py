@@ -10,6 +10,7 @@ import pytest
 from tuned_job import POLL_INTERVAL, TunedJob
 
 from gossip_hvd.adapter.checks.link_wait import LinkWait
+from gossip_hvd.engine.autotune.processor import CpuTimes
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
 from gossip_hvd.tuning.config import ExchangeConfig
 from gossip_hvd.tuning.measurements import RoundTimes
@@ -89,3 +90,12 @@ def test_late_peers_are_no_slow_link(late):
 )
 def test_otherwise_it_is_silent(transfer, asked, how):
     assert not told(TunedJob(transfer, cluster=2, asked=asked), **how)
+
+
+def test_a_step_is_idle_while_the_program_neither_uses_a_core_nor_waits_for_one():
+    now, cpu = [0.0], [CpuTimes()]
+    timer = RoundTimer(lambda: now[0], lambda: cpu[0])
+    now[0], cpu[0] = 8.0, CpuTimes(used=5.0, queued=1.0)
+    timer.round_begins(None, polled=3.0)
+    timer.round_ends()
+    assert timer.times[-1].idle == 8.0 - (5.0 - 3.0) - 1.0
