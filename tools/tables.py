@@ -23,7 +23,7 @@ from gossip_hvd.methods import METHODS, Method, method_of
 from gossip_hvd.methods.recipes import RECIPES
 from gossip_hvd.methods.registry import ALIASES
 from gossip_hvd.methods.support import why_no_keras_sgd, why_no_node_loss, why_no_tape
-from gossip_hvd.tuning.choices import CHOICES, FEW, Choice
+from gossip_hvd.tuning.choices import CHOICES, Choice
 
 ROOT = Path(__file__).resolve().parent.parent
 MARKED = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end of table -->)", re.DOTALL)
@@ -61,13 +61,9 @@ DEFAULT = (
 )
 
 LEGEND = (
-    "For example, a model of 100 MB takes 0.8 s to transfer at 1 Gbit/s. Stay with "
-    '`recipe="accurate"`, and add `bits=4` on slower links, in three cases: if you have more than '
-    f"{FEW} machines or sites, if each has classes or sources of its own (non-IID data), or "
-    "if your script needs equal gradients on all. An all-reduce waits for every machine, so if "
-    f'more than {FEW} train by SGD and are often late, `recipe="decentralized"` is faster. `plan` '
-    "decides for your numbers, including latency and stragglers, and says whether one machine "
-    "alone is faster:\n\n```sh\n"
+    "For example, a model of 100 MB takes 0.8 s to transfer at 1 Gbit/s. `plan` decides for your "
+    "numbers, including latency and stragglers, and says whether one machine alone is faster:\n\n"
+    "```sh\n"
     "python -m gossip_hvd plan --nodes 4 --model-mb 100 --compute-ms 250 --bandwidth 1gbit\n```"
 )
 

@@ -97,15 +97,13 @@ def simulated_table() -> str:
     return markdown(head, ([*first, *cells] for first, cells in lines.items()))
 
 
-def summary(runs: Runs) -> tuple[float, float]:
+def against_horovod(runs: Runs, delays: str) -> tuple[float, float]:
     """Return the mean speed-up of whole runs, and the points of accuracy that it costs."""
-    ours, theirs = (100 * _finals(runs, name, "accuracy").mean() for name in (AUTO, "Horovod"))
-    return float(_speed_ups(runs).mean()), float(theirs - ours)
-
-
-def punctual_speed_up(runs: Runs) -> float:
-    """Return Horovod's step divided by ours, if no machine is late."""
-    return float(runs[case("Horovod", "none")]["step"] / runs[case(AUTO, "none")]["step"])
+    seeds = SEEDS if delays == WHOLE else SEEDS[:1]
+    ours, theirs = ([case(name, delays, seed) for seed in seeds] for name in (AUTO, "Horovod"))
+    speed_ups = finals(runs, theirs, "seconds") / finals(runs, ours, "seconds")
+    lost = finals(runs, theirs, "accuracy") - finals(runs, ours, "accuracy")
+    return float(speed_ups.mean()), float(100 * lost.mean())
 
 
 def report(runs: Runs) -> str:

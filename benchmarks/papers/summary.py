@@ -18,7 +18,8 @@ def table() -> str:
     runs = read_runs()
     rows = load(comparison.STEM)["rows"]
     real = {row["row"]: fmean(comparison.speed_ups(row)) for row in rows}
-    late, lost = late_machines.summary(runs)
+    late, lost = late_machines.against_horovod(runs, late_machines.WHOLE)
+    punctual, also_lost = late_machines.against_horovod(runs, "none")
     lines = [
         (
             "[time to its loss, SGD](#one-option-against-horovod-in-fp16)",
@@ -39,9 +40,9 @@ def table() -> str:
         (
             "[a run with late machines](#late-machines)",
             late,
-            f"16 nodes; tiny model; free link; {lost:.1f} points less accurate",
+            f"16 nodes; float32; free link; {lost:.1f} points less accurate",
         ),
-        ("without late machines", late_machines.punctual_speed_up(runs), "the same; a step"),
+        ("without late ones", punctual, f"the same; {also_lost:.1f} points less"),
     ]
     cells = (
         (what.replace("](#", f"]({RESULTS}#"), f"**{ratio:.1f}**", testbed)

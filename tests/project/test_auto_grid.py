@@ -1,7 +1,15 @@
 """The table of ``benchmarks.auto_grid``."""
 
+import pytest
+
 from benchmarks.auto_grid.cells import CELLS
-from benchmarks.auto_grid.comparison import summary
+from benchmarks.auto_grid.comparison import TABLES, summary
+from tools.tables import outdated
+
+
+@pytest.mark.prose
+def test_results_shows_the_stored_grid():
+    assert not outdated(TABLES), "run: make results ARGS=--only"
 
 
 def row(cell, seconds):
