@@ -9,7 +9,7 @@ from benchmarks.papers.entrants import BATCH, METHODS, RANKS
 from benchmarks.studies.pictures import COLOURS, MARKERS, picture
 from tools.tables import Tables, markdown
 
-SEEDS = 1, 2, 3
+SEEDS = 1, 2
 """The seed 0 is for trials."""
 
 EPOCHS, MEGABITS = 1, 20
@@ -53,7 +53,7 @@ def sentence(runs: Runs) -> str:
     speed_ups = [speed_up(runs, name) for name in papers]
     return (
         "[When all send float32](docs/reference/results.md#the-papers-methods-against-horovod), "
-        "the papers' methods with their defaults train the tiny ResNet "
+        "the papers' methods with their defaults train a tiny ResNet "
         f"{min(speed_ups):.1f} to {max(speed_ups):.1f} times as fast as Horovod with the ring.\n"
     )
 

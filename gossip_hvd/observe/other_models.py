@@ -9,7 +9,7 @@ from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 
-from gossip_hvd.observe.account import COMPUTE, StepTaken
+from gossip_hvd.observe.account import COMPUTE, ROUNDS, StepTaken
 
 Part = tuple[str, float, float]
 """An item of ``StepTaken.parts``."""
@@ -39,12 +39,15 @@ class OtherModels:
         waits = Counter(step.waits)
         for other in others:
             waits.update(other.waits)
+        # Messages that travel while another model waits for its own are not hidden.
+        hidden = [step.hidden - sum(other.seconds(ROUNDS) for other in others)]
+        hidden += [other.hidden - step.seconds(ROUNDS) for other in others]
         return replace(
             step,
             parts=[piece for part in step.parts for piece in _divided(part, busy)],
             waits=dict(waits),
             work=step.work + sum(other.work for other in others),
-            hidden=max(one.hidden for one in (step, *others)),  # They travel at the same time.
+            hidden=max(0.0, *hidden),  # They travel at the same time.
         )
 
 

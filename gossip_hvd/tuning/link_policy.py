@@ -325,8 +325,9 @@ def _reason(
     causes = {
         Reason.WAITS_FOR_LINK: model.punctual_step(present) - on_free_link,
         Reason.WAITS_FOR_PEERS: model.late_wait(present),
-        Reason.LIBRARY_WORKS: on_free_link - model.compute,
     }
+    if model.bits_with(config) >= model.bits_with(present):  # Fewer bits cost processor time.
+        causes[Reason.LIBRARY_WORKS] = on_free_link - model.compute
     return max(causes, key=causes.__getitem__)
 
 

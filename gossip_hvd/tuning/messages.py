@@ -70,7 +70,7 @@ def options_to_try(gain: Gain) -> str:
     """Say the same of an observed run, of which it is not known which options were given."""
     return (
         f"Try {gain.config}: a step should take {_instead(gain.after, gain.before)}. "
-        "recipe='auto' makes this choice by itself, among the options that you do not give."
+        "recipe='auto' makes such a choice by itself, among the options that you do not give."
     )
 
 

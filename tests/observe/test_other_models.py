@@ -6,7 +6,7 @@ from gossip_hvd.observe.account import COMPUTE, NODE, ROUNDS, StepTaken
 from gossip_hvd.observe.other_models import OtherModels
 
 THEIRS = StepTaken(
-    1, [(COMPUTE, 0.0, 2.0), (NODE, 2.0, 2.5), (ROUNDS, 2.5, 4.0)], {1: 1.0, 2: 0.25}, 0.25, 0.5
+    1, [(COMPUTE, 0.0, 2.0), (NODE, 2.0, 2.5), (ROUNDS, 2.5, 4.0)], {1: 1.0, 2: 0.25}, 0.25, 1.5
 )
 OWN = StepTaken(2, [(COMPUTE, 2.0, 5.0), (ROUNDS, 5.0, 6.0)], {1: 0.75}, 0.25, 0.25)
 

@@ -102,6 +102,12 @@ def test_a_delay_hides_the_quantization_only_if_a_core_is_idle(idle, expected):
     assert review(start(), model, own_work=0.04)[1].config.timing == expected
 
 
+def test_fewer_bits_are_never_explained_by_processor_time():
+    model = StepModel(0.1, 1.0, codec=CodecTimes(0.0, 0.09))
+    decision = review(start(chosen=ExchangeConfig("delayed", "int8")), model)[1]
+    assert (decision.config.wire_dtype, decision.reason) == ("int4", Reason.WAITS_FOR_LINK)
+
+
 def test_after_a_wrong_prediction_it_tries_the_next_candidate_and_keeps_the_best():
     model, state, decisions = StepModel(1.0, 2.0, hidden=0.6), start(), []
     unforeseen = {"backward": 0.3, "delayed": 0.5}

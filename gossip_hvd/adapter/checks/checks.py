@@ -84,9 +84,7 @@ class Checks:
         self._speeds: SlowMachines | None = None
         if method.needs.exchanges and not current.stays_alone:
             warn = self._reports.warn if self._on else lambda topic, text: None
-            self._speeds = SlowMachines(
-                current, self._send_speed, warn, self._bytes_sent, method, self._knows_auto
-            )
+            self._speeds = SlowMachines(current, self._send_speed, warn, self._bytes_sent, method)
         self._may_advise = self._on
         self._link_wait = LinkWait(self._gain_on_link, self._advise)
         self._recent_steps = RecentSteps(current.script_calls)
@@ -121,12 +119,6 @@ class Checks:
     def _gain_against_lateness(self, timeline: Timeline) -> Gain | None:
         engine = self._engine()
         return engine.tuner.gain_against_lateness(timeline) if engine and self._may_advise else None
-
-    def _knows_auto(self) -> bool:
-        """Whether the job has ``recipe="auto"`` or was advised of it; else the caller advises."""
-        model = self._model()
-        has_it = bool(model and model.options.is_auto_recipe)
-        return has_it or not self._session.notices.is_first("recipe='auto'")
 
     def _advise(self, sentence: str) -> None:
         """Advise ``recipe="auto"`` once, whether the link or late machines call for it first."""
@@ -273,10 +265,10 @@ class Checks:
             if not known and self._reports.rank == 0:
                 self._send(range(1, self._reports.size), "differs")
         elif message["kind"] == "speed" and self._speeds is not None:
-            nodes = self._session.sample_weight.nodes
-            self._link_wait.hear(message, nodes)  # first, since its advice has the gain in it
             self._speeds.hear(message)
+            nodes = self._session.sample_weight.nodes
             self._script_barrier.hear(message, nodes)
+            self._link_wait.hear(message, nodes)
             if usual_compute := self._late_machines.hear(message, nodes):
                 self._speeds.warn_of_slower_machine(usual_compute)
         elif message["era"] != self._era:

@@ -51,7 +51,7 @@ class ShortSteps:
         cause = "clipped more" if is_linear else "noisier, and the optimizer divides by its size"
         self._warn(
             "short steps",
-            f"the steps are {self._factor:.1f} times shorter than with Horovod at this learning "
-            f"rate, because a node's gradient is {cause}. Pass lr_correction=True to correct that, "
-            "or lr_correction=False if you have tuned the rate under gossip.",
+            f"weight updates are {self._factor:.1f} times smaller than with Horovod at this "
+            f"learning rate, because a node's gradient is {cause}. Pass lr_correction=True to "
+            "correct that, or lr_correction=False if you have tuned the rate under gossip.",
         )

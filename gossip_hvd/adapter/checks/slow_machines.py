@@ -24,6 +24,7 @@ from gossip_hvd.job.machine_speeds import SLOWER, Imbalance, MachineSpeed
 from gossip_hvd.job.sample_weight import LOADER
 from gossip_hvd.job.shares import LEAST
 from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.methods.sparse import STRONGEST
 from gossip_hvd.quantities import amount, figure
 from gossip_hvd.settings import setting
@@ -109,11 +110,11 @@ class StepTimer:
         return result
 
 
-def _advice_on_bytes(method: Method, *, knows_auto: bool) -> str:
+def _advice_on_bytes(method: Method) -> str:
     """Return a sentence on how a job with this method could send less, with a space before it."""
     ratio = method.options().get("compression_ratio")
-    if ratio is None and knows_auto:
-        return " Or send far fewer bytes by recipe='sparse'."
+    if WEIGHTS in method.needs.gossiped:  # ``LinkWait`` says what recipe="auto" would gain.
+        return " If even 4 bits a weight are too many, recipe='sparse' sends far fewer."
     if ratio is None:
         return " Or send fewer bytes: by recipe='auto', and beyond that by recipe='sparse'."
     if ratio in ("auto", STRONGEST):
@@ -140,7 +141,6 @@ class SlowMachines:
         warn: takes a topic and a text.
         bytes_sent: returns what this rank has sent to other machines so far.
         method: the model's.
-        knows_auto: whether the job has ``recipe="auto"``, or has been advised of it.
     """
 
     def __init__(
@@ -150,9 +150,8 @@ class SlowMachines:
         warn: Callable[[str, str], None],
         bytes_sent: Callable[[], int],
         method: Method,
-        knows_auto: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._bytes_sent, self._method, self._knows_auto = bytes_sent, method, knows_auto
+        self._bytes_sent, self._fewer_bytes = bytes_sent, _advice_on_bytes(method)
         self._window_began = Totals(0, 0, seconds_of_arithmetic())
         self._link_is_suspect = False
         self._nodes = current.sample_weight.nodes
@@ -302,7 +301,6 @@ class SlowMachines:
         if not (was_suspect and self._link_is_suspect):
             return
         megabits = 8e-6 * nbytes / slowest.compute_seconds
-        fewer_bytes = _advice_on_bytes(self._method, knows_auto=self._knows_auto())
         self._warn(
             "slow link",
             "the link makes the job slower than its fastest machine alone: it computes "
@@ -310,7 +308,7 @@ class SlowMachines:
             f"for {figure(slowest.compute_seconds, 2)} s, but takes {figure(step, 2)} s, and sends "
             f"{amount(nbytes)}. Accumulate the gradients of {math.ceil(longer)} times as many "
             f"batches in a step, or use a link with at least {figure(megabits, 2)} Mbit/s in each "
-            f"direction and a latency well below the time of a step.{fewer_bytes}",
+            f"direction and a latency well below the time of a step.{self._fewer_bytes}",
         )
 
     def _speed_of(self, node: Sequence[int]) -> MachineSpeed:

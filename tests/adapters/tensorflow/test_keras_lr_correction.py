@@ -127,7 +127,7 @@ def test_a_tape_corrects_the_optimizer_that_it_feeds(me: Rank) -> None:
 
 @on_ranks([Job(3, adapter="tensorflow")])
 def test_a_job_without_the_option_is_told(me: Rank) -> None:
-    with warned(me, "times shorter than with Horovod", "lr_correction=True"):
+    with warned(me, "times smaller than with Horovod", "lr_correction=True"):
         fitted(keras.optimizers.Adam(1e-4), 34)
 
 

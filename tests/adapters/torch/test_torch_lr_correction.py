@@ -264,7 +264,7 @@ def test_loss_scaling_accumulation_and_an_overflow_on_one_node(me: Rank) -> None
 
 @on_ranks([Job(3)])
 def test_a_job_without_the_option_is_told_once(me: Rank) -> None:
-    with warned(me, "times shorter than with Horovod", "lr_correction=True"):
+    with warned(me, "times smaller than with Horovod", "lr_correction=True"):
         for _ in range(2):
             Run().train(26)
 
