@@ -5,11 +5,13 @@ import subprocess
 
 import pytest
 
+from benchmarks.auto_grid import comparison as auto_grid
 from benchmarks.curve.report import ms, ratio
 from benchmarks.figures.parts import PARTS
 from benchmarks.figures.tables import TABLES
 from benchmarks.race import saving
 from benchmarks.race.saving import RESULTS, ROOT, load
+from benchmarks.real_size import comparison as real_size
 from tools.tables import outdated
 
 
@@ -22,10 +24,10 @@ def test_the_pages_show_the_saved_figures():
 
 def test_all_files_are_from_the_one_command_at_a_clean_commit():
     saved = {path.stem for path in RESULTS.glob("*.json")}
-    assert saved == {*PARTS}
+    assert saved == {*PARTS, auto_grid.STEM, real_size.STEM}  # These have commands of their own.
     abouts = {stem: load(stem)["about"] for stem in saved}
     assert {len(about["commit"]) for about in abouts.values()} == {12}
-    for name in saved:
+    for name in PARTS:
         words = abouts[name]["command"].replace("--inside", "").split()
         assert " ".join(words) == f"python -m benchmarks.{PARTS[name]} --save {name}"
 

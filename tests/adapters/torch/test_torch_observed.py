@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import tempfile
-import time
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ from ranks import Job, on_ranks
 import gossip_hvd.torch as hvd
 from gossip_hvd.analysis.report.pairs import pairs
 from gossip_hvd.analysis.report.run import Run, read_run
+from gossip_hvd.observe.account import ROUNDS
 from gossip_hvd.observe.observation import Observation
 
 pytestmark = [pytest.mark.large_model, pytest.mark.slow_link]
@@ -155,19 +155,20 @@ def test_the_wait_of_one_optimizer_is_no_computation_of_the_other(rank: Any) -> 
         hvd.DistributedOptimizer(torch.optim.SGD(one.parameters(), 0.01), one.named_parameters())
         for one in layers
     ]
-    observation = hvd.observe()
-    for step in range(STEPS):
-        if step == 2:
-            observation.reset()
-        layers[1](layers[0](torch.ones(4))).sum().backward()
-        for optimizer in optimizers:
-            time.sleep(0.1 * rank.rank)
-            optimizer.step()
-            optimizer.zero_grad()
-    values = observation.values()
-    observation.close()
-    parts = "compute", "node_average", "mixing", "exposed_wait"
-    step = values["gossip/step_seconds"]
-    assert sum(values[f"gossip/{part}_seconds"] for part in parts) == pytest.approx(step, rel=0.01)
-    if rank.rank == 0:
-        assert values["gossip/exposed_wait_seconds"] > 0.55 * step
+    with tempfile.TemporaryDirectory() as own:
+        folder = rank.gather(own)[0]
+        observation = hvd.observe(folder)
+        for _ in range(STEPS):
+            layers[1](layers[0](torch.ones(4))).sum().backward()
+            for optimizer in optimizers:
+                optimizer.step()
+                optimizer.zero_grad()
+        observation.close()
+        rank.gather(None)
+        by_model = read_run(Path(folder)).ranks[rank.rank].steps
+        rank.gather(None)
+    first, second = (
+        {part for step in steps if step.whole for part in step.parts if part[0] == ROUNDS}
+        for steps in by_model.values()
+    )
+    assert len(first & second) >= 2 * (STEPS - 2), "each model's steps have the rounds of both"
