@@ -75,7 +75,6 @@ def test_the_wheel_has_urls_and_no_relative_link(wheel: Path) -> None:
     text = zipfile.ZipFile(wheel).read(f"gossip_hvd-{__version__}.dist-info/METADATA").decode()
     assert f"Project-URL: Source, {ADDRESS}\n" in text
     assert f"]({ADDRESS}/blob/HEAD/docs/guide/first-run.md)" in text
-    assert re.search(rf"!\[.*\]\({ADDRESS}/raw/HEAD/\S+\.png\)", text)
     assert re.findall(r"\]\((?!https://|#).*|me:secret", text) == []
 
 
@@ -100,6 +99,10 @@ def test_an_address_is_a_web_page_without_secrets(
     build: dict[str, Any], remote: str, address: str
 ) -> None:
     assert build["web_address"](remote) == address
+
+
+def test_a_picture_links_to_its_raw_file(build: dict[str, Any]) -> None:
+    assert build["standing_alone"]("![a](a.png)", ADDRESS) == f"![a]({ADDRESS}/raw/HEAD/a.png)"
 
 
 def test_no_address_is_made_up(build: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
