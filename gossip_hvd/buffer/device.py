@@ -136,7 +136,7 @@ class Device(ABC):
     def quantizer(self, relative: Any, dtype: str) -> Any:
         """Return a relative codec for the GPU; None if that would not give the host's results.
 
-        Its method ``batch(key, rows)`` returns an ``device_coder.BatchCodec``.
+        Its method ``batch(key, rows)`` returns a ``device_coder.BatchCodec``.
         """
 
     @abstractmethod

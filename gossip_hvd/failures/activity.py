@@ -57,6 +57,16 @@ class Activity:
         self.calls: weakref.WeakSet[Calls] = weakref.WeakSet()
         self.operations: Calls | None = None
         self.skipping: weakref.WeakSet[BackgroundRounds] = weakref.WeakSet()
+        self._bytes_by_model: dict[str, int] = {}
+
+    def bytes_sent(self) -> int:
+        """Return what all models of this rank have sent to other nodes; it never falls.
+
+        A model that has been deleted counts with the bytes that the last call saw.
+        """
+        living = {record.key: record.bytes_sent for record in list(self.recorders)}
+        self._bytes_by_model = by_model = self._bytes_by_model | living
+        return sum(by_model.values())
 
     def state(self) -> str:
         """One of ``record.STATES``."""

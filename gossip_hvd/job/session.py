@@ -374,10 +374,9 @@ def _watch_for_unused_rdma(session: Session, sockets: set[int]) -> None:
     """The bytes on the job's TCP connections show what MPI has chosen, whatever its settings."""
     if session.world.rank or not active_devices():
         return
-    recorders = session.watch.activity.recorders
     monitor = RdmaMonitor(
         lambda: near_connections(sockets, FAR),
-        lambda: sum(record.bytes_sent for record in list(recorders)),
+        session.watch.activity.bytes_sent,
         over_mpi=type(session.world) is World,  # Its subclasses use this library's sockets.
     )
     session.watch.add_listener(monitor)

@@ -117,6 +117,17 @@ def test_a_debugger_stops_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
         wait_until(never, 0.6)
 
 
+def test_the_bytes_of_a_rank_do_not_fall_when_a_model_is_deleted() -> None:
+    activity, first, second = Activity(0, 2, "here"), Recorder(key="0"), Recorder(key="1")
+    activity.recorders |= {first, second}
+    first.bytes_sent, second.bytes_sent = 100, 20
+    assert activity.bytes_sent() == 120
+    del first
+    second.bytes_sent += 5
+    assert len(activity.recorders) == 1
+    assert activity.bytes_sent() == 125
+
+
 def test_a_rank_writes_its_record_once(tmp_path: Path) -> None:
     recorder = Recorder(key="model")
     recorder("sent", 4, 0, 1, 1, 64)

@@ -84,7 +84,7 @@ class Checks:
         self._speeds: SlowMachines | None = None
         if method.needs.exchanges and not current.stays_alone:
             warn = self._reports.warn if self._on else lambda topic, text: None
-            self._speeds = SlowMachines(current, self._send_speed, warn, self._bytes_sent, method)
+            self._speeds = SlowMachines(current, self._send_speed, warn, method)
         self._may_advise = self._on
         self._link_wait = LinkWait(self._gain_on_link, self._advise)
         self._recent_steps = RecentSteps(current.script_calls)
@@ -100,10 +100,6 @@ class Checks:
     def _engine(self) -> Engine | None:
         model = self._model()
         return model.engine if model else None
-
-    def _bytes_sent(self) -> int:
-        """Return the bytes of all models of this rank, which share its link."""
-        return sum(record.bytes_sent for record in [*self._session.watch.activity.recorders])
 
     def _send_speed(self, content: dict[str, Any]) -> None:
         model = self._model()

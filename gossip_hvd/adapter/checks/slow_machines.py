@@ -139,7 +139,6 @@ class SlowMachines:
         current: the running session.
         send: sends a measurement to rank 0, which passes it to ``hear``.
         warn: takes a topic and a text.
-        bytes_sent: returns what this rank has sent to other machines so far.
         method: the model's.
     """
 
@@ -148,10 +147,10 @@ class SlowMachines:
         current: Session,
         send: Callable[[dict[str, Any]], None],
         warn: Callable[[str, str], None],
-        bytes_sent: Callable[[], int],
         method: Method,
     ) -> None:
-        self._bytes_sent, self._fewer_bytes = bytes_sent, _advice_on_bytes(method)
+        self._bytes_sent = current.watch.activity.bytes_sent  # All models share the link.
+        self._fewer_bytes = _advice_on_bytes(method)
         self._window_began = Totals(0, 0, seconds_of_arithmetic())
         self._link_is_suspect = False
         self._nodes = current.sample_weight.nodes

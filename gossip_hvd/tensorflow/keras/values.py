@@ -150,7 +150,7 @@ def _computed(kind: str, name: str | None, value: Any, **details: Any) -> Any:
     current, array = session.current(), _array(value)
     with current.script_calls.timed():
         (result,), _ = current.operations.compute(kind, label, [array], **details)
-    return ops.convert_to_tensor(result, result.dtype.name)  # Keras 3.16 would narrow 64 bits.
+    return ops.convert_to_tensor(result, result.dtype.name)  # Keras 3.16 would cast to 32 bits.
 
 
 for _function in (allreduce, allgather, broadcast, reducescatter):
