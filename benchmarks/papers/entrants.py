@@ -72,18 +72,18 @@ METHODS = {
 }
 """The methods of the papers, and Horovod with equal bits."""
 
-AUTO, INT4 = '`recipe="auto"`', '`timing="delayed", wire_dtype="int4"`'
+AUTO, DELAYED_INT4 = '`recipe="auto"`', '`timing="delayed", wire_dtype="int4"`'
 CORRECTED = '`recipe="auto", lr_correction=True`'
-CORRECTED_INT4 = '`timing="delayed", wire_dtype="int4", lr_correction=True`'
+CORRECTED_DELAYED_INT4 = '`timing="delayed", wire_dtype="int4", lr_correction=True`'
 POWERSGD = {f"PowerSGD, rank {rank}": Entrant(DDP, {"rank": rank}) for rank in (2, 4, 8)}
 
 ENTRANTS = {
     **METHODS,
     **POWERSGD,
     AUTO: Entrant(OURS, {"recipe": "auto"}),
-    INT4: Entrant(OURS, {"timing": "delayed", "wire_dtype": "int4"}),
+    DELAYED_INT4: Entrant(OURS, {"timing": "delayed", "wire_dtype": "int4"}),
     CORRECTED: Entrant(OURS, {"recipe": "auto", "lr_correction": True}),
-    CORRECTED_INT4: Entrant(
+    CORRECTED_DELAYED_INT4: Entrant(
         OURS, {"timing": "delayed", "wire_dtype": "int4", "lr_correction": True}
     ),
     f"Keras: {CORRECTED}": Entrant(OURS_KERAS, {"recipe": "auto", "lr_correction": True}),

@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 
 from benchmarks.papers.cases import SAVED, Case, Runs, finals, read_runs
-from benchmarks.papers.entrants import AUTO, INT4, MODEL_BYTES, POWERSGD, RANKS
+from benchmarks.papers.entrants import AUTO, DELAYED_INT4, MODEL_BYTES, POWERSGD, RANKS
 from benchmarks.papers.time_to_loss import TimeToLoss, time_to_loss
 from benchmarks.studies.claims import Interval
 from benchmarks.studies.pictures import COLOURS, MARKERS, picture
@@ -24,7 +24,7 @@ BASELINE = "Horovod, fp16"
 PYTORCH = AUTO, BASELINE, *POWERSGD
 KERAS = f"Keras: {AUTO}", f"Keras: {BASELINE}"
 
-WITHOUT_LINK = {AUTO: INT4}
+WITHOUT_LINK = {AUTO: DELAYED_INT4}
 """Without a link ``"auto"`` would choose nothing, so it gets its choice on the slow one."""
 
 

@@ -7,7 +7,7 @@ import pytest
 from benchmarks.papers import __main__ as command
 from benchmarks.papers import launch, slow_link
 from benchmarks.papers.cases import Case, read_runs, times_of
-from benchmarks.papers.entrants import AUTO, INT4, MODEL_BYTES
+from benchmarks.papers.entrants import AUTO, DELAYED_INT4, MODEL_BYTES
 from benchmarks.race.saving import ROOT
 from tools.tables import outdated
 
@@ -39,7 +39,7 @@ def test_the_whole_run_has_the_first_step_and_the_merge_and_a_later_step_has_nei
 
 def test_a_row_has_the_speed_up_of_whole_runs_and_the_paired_difference_in_accuracy():
     def run_of(case):
-        ours = case.entrant in (AUTO, INT4)
+        ours = case.entrant in (AUTO, DELAYED_INT4)
         accuracy = 0.8 + case.seed / 100 - 0.002 * ours
         seconds = 100 if ours else 400 if case.megabits else 1
         loss = 0.5 if ours else 0.49
