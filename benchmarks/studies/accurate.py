@@ -200,8 +200,8 @@ ACCURATE_BATCHES = Priced(
     about="The task of [large batches](#large-batches), with the learning rate that is best for "
     f"all-reduce. At {LARGEST} there are only 18 steps, so *decentralized* is all-reduce "
     "throughout. The first limit is one picture of the test, the second that of the study with 64 "
-    "nodes. With the first results in view, the number of seeds was raised from 10 to 40 and then "
-    "to 200, and the second limit was added.",
+    "nodes. The number of seeds, 200, and the second limit depend on the results of the first 10 "
+    "and 40 seeds.",
     common=LARGE_BATCHES.common,
     seeds=200,
     conditions={size: LARGE_BATCHES.conditions[size] for size in (LARGE, LARGEST)},

@@ -57,7 +57,7 @@ OUTER_LONG = FixedRate(
     "falls in a straight line from 0.008, the best for all-reduce. In every 27th step "
     "`gossip_diloco` takes the mean of all four nodes in 4 bits, which is a hundredth of "
     "all-reduce's bytes. Its options, the betas and the rate were chosen with one other seed. The "
-    "number of seeds was raised once, from 4 to 10, with the first results in view.",
+    "number of seeds, 10, depends on the results of the first 4.",
     common="--problem text --steps 4500 --every 4500 --optimizer adamw --decay linear",
     rate=8e-3,
     conditions={"4 nodes": "--nodes 4 --batch 8"},
@@ -78,8 +78,8 @@ OUTER_LONG = FixedRate(
 ACCURATE_ADAMW = FixedRate(
     title="The recipe with AdamW",
     about="The same task on 16 nodes, with AdamW as it was "
-    "[tuned for all-reduce](#outer-optimizers-tuned) on 4. The number of seeds was raised "
-    "once, from 18 to 54, with the first results in view.",
+    "[tuned for all-reduce](#outer-optimizers-tuned) on 4. The number of seeds, 54, depends on "
+    "the results of the first 18.",
     common=f"{COMMON} {BETAS}",
     rate=0.016,
     seeds=54,

@@ -42,8 +42,8 @@ QUESTIONS = {
 """The studies that answer each question."""
 
 SEEDS_ADDED = ("accurate_adamw", "accurate_batches", "outer_long")
-"""Their seeds were raised with results in view. A study leaves this list only when it is run again
-with a number that was fixed beforehand."""
+"""Studies whose number of seeds depends on their results. A study leaves this list only when it is
+run again with a number that is fixed beforehand."""
 
 HEAD = """# Studies
 
@@ -58,7 +58,8 @@ python -m benchmarks.studies page                    # writes this page and the 
 
 - A claim has **held** if it is true in the whole 95 % interval of the difference, is **refuted** \
 if it is false in all of it, and is **not resolved** otherwise.
-- **\\* marks a study whose seeds were added with results in view.** Its intervals are optimistic.
+- **\\* marks a study whose number of seeds depends on its first results.** Its intervals are \
+optimistic.
 - Methods are compared seed by seed, with the same data, order and first weights. The intervals \
 use Student's t distribution, and are not corrected for the number of claims: if the true \
 difference is zero, one interval in twenty does not contain it.

@@ -196,7 +196,7 @@ RATES_PRETRAINED = RateStudy(
     about="The same for [the pretrained BERT](#more-machines-in-fine-tuning): 200 steps with 32 "
     "pieces, and a best rate that is taken as 0.001. Since fine-tuning is often short and "
     "cautious, its table also has runs of 40 steps. No constant was chosen on this task. The "
-    "ratio of 50 was added to all three tasks after four nodes had missed one machine's loss here.",
+    "runs at a ratio of 50, in all three tasks, are chosen by this task's result on four nodes.",
     task=SCALING_PRETRAINED.task,
     steps=200,
     batch=32,
