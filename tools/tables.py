@@ -16,6 +16,7 @@ import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
 from gossip_hvd.engine.arithmetic.device_stage import runs_on_device
 from gossip_hvd.engine.flights.backward import why_it_blocks
@@ -23,7 +24,6 @@ from gossip_hvd.methods import METHODS, Method, method_of
 from gossip_hvd.methods.recipes import RECIPES
 from gossip_hvd.methods.registry import ALIASES
 from gossip_hvd.methods.support import why_no_keras_sgd, why_no_node_loss, why_no_tape
-from gossip_hvd.tuning.choices import CHOICES, Choice
 
 ROOT = Path(__file__).resolve().parent.parent
 MARKED = re.compile(r"(<!-- table: (\w+) -->\n).*?(<!-- end of table -->)", re.DOTALL)
@@ -36,24 +36,44 @@ PAPERS = dict.fromkeys(("gossip_aga", "gasloc"), "†") | dict.fromkeys(
 )
 """The footnotes of methods whose rule could not be compared with their paper's text."""
 
+
+class Band(NamedTuple):
+    """A range of links in the manual's table of choices.
+
+    Attributes:
+        end: the largest transfer ÷ compute.
+        auto: what ``recipe="auto"`` chooses there.
+        by_hand: what may reach the same loss sooner, and why.
+    """
+
+    end: float
+    auto: str
+    by_hand: str
+
+
 BANDS = {
-    "allreduce": (0.3, "none"),
-    "accurate": (1.5, "processor time; no measured loss of accuracy"),
-    "int4": (3, "processor time; no measured loss of accuracy against the default"),
-    "sparse": (
+    "allreduce": Band(
+        0.3,
+        "the default options, or one peer and a delay against late machines",
+        "Horovod or DDP, unless machines are late",
+    ),
+    "accurate": Band(
+        1.5,
+        "the default options, or 8 bits",
+        '`recipe="accurate"`, which sends half the bytes of fp16 and needs no further steps',
+    ),
+    "int4": Band(3, "4 bits", "nothing"),
+    "sparse": Band(
         math.inf,
-        "[more steps](results.md#the-sparse-recipe), most of all with many nodes or tiny batches",
+        "4 bits, and a delay if that pays",
+        '`recipe="sparse"`, which sends under 1 % of the bytes, but needs '
+        "[more steps](results.md#the-sparse-recipe) with many nodes or tiny batches",
     ),
 }
-"""The rows that the manual shows: the largest transfer ÷ compute of each, and its cost.
+"""The manual's bands, each under the name of the choice that is fastest in it.
 
-``tests/analysis/test_choices.py`` compares these bands with what ``plan`` recommends.
+``tests/analysis/test_choices.py`` compares them with what ``plan`` recommends.
 """
-
-KEEP = "nothing: keep Horovod or DDP"
-
-LATE = "up to 0.3, if machines are now and then late"
-LATE_COST = "[some accuracy](results.md#late-machines), or more steps"
 
 DEFAULT = (
     "Without an option, a job runs Crossover-SGD as its paper defines it, which loses "
@@ -64,7 +84,7 @@ LEGEND = (
     "For example, a model of 100 MB takes 0.8 s to transfer at 1 Gbit/s. `plan` decides for your "
     "numbers, including latency and stragglers, and says whether one machine alone is faster:\n\n"
     "```sh\n"
-    "python -m gossip_hvd plan --nodes 4 --model-mb 100 --compute-ms 250 --bandwidth 1gbit\n```"
+    "python -m gossip_hvd plan --nodes 4 --model-mb 100 --compute-ms 300 --bandwidth 1gbit\n```"
 )
 
 NODES = 64
@@ -92,20 +112,13 @@ def markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 def choices() -> str:
-    """Some rows of the table of choices, and how to read them."""
-    rows, by_name, start = [], {row.name: row for row in CHOICES}, 0.0
-    for name, (end, cost) in BANDS.items():
-        row = by_name[name]
-        band, start = f"up to {end:g}" if end < math.inf else f"above {start:g}", end
-        rows.append((band, KEEP if name == "allreduce" else _typed(row), row.speed, cost))
-    late = by_name["one-peer-delayed"]
-    rows.insert(1, (LATE, _typed(late), late.speed, LATE_COST))
-    table = markdown(("transfer ÷ compute", "what to type", "speed-up", "cost"), rows)
-    return f"{table}\n{DEFAULT}\n\n{LEGEND}\n"
-
-
-def _typed(row: Choice) -> str:
-    return "`" + row.text.replace("'", '"') + "`"
+    """What ``recipe="auto"`` chooses on each kind of link, and what may be faster there."""
+    rows, start = [], 0.0
+    for end, auto, by_hand in BANDS.values():
+        rows.append((f"up to {end:g}" if end < math.inf else f"above {start:g}", auto, by_hand))
+        start = end
+    head = ("transfer ÷ compute", '`recipe="auto"` chooses', "what may reach the same loss sooner")
+    return f"{markdown(head, rows)}\n{DEFAULT}\n\n{LEGEND}\n"
 
 
 def features_of(method: Method, delayed: Method | None = None) -> dict[str, str]:

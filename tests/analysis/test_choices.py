@@ -168,7 +168,7 @@ def test_readmes_bands_follow_from_plan() -> None:
     job = Job.of(4, 1, 100_000_000, 0.8, largest=options.EngineOptions().largest)
     studies = [(row, Study(row.method, job)) for row in suitable(4)]
     start = 0.1
-    for name, (end, _) in tables.BANDS.items():
+    for name, (end, *_) in tables.BANDS.items():
         recommended = set()
         for transfer in (start, min(end, 50)):
             speeds = Speeds.of_link(1e9 / transfer, latency=0.025 * (transfer > 1))
@@ -195,7 +195,7 @@ def test_readme_and_plan_advise_what_was_measured_to_be_fastest_of_ours(
 
     The row ``int4`` did not take part.
     """
-    band = next(name for name, (end, _) in tables.BANDS.items() if transfer <= end)
+    band = next(name for name, band in tables.BANDS.items() if transfer <= band.end)
     job = Job.of(4, 1, 4 * 1_700_000, 0.27)
     speeds = Speeds.of_link(megabits * 1e6, round_trip / 2e3, sites and Speeds.of_link(10e9))
     job = in_sites(job, sites, speeds) if sites else job
