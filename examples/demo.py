@@ -85,8 +85,8 @@ def main() -> int:
     console.print(
         f"{RANKS} nodes learn to read handwritten digits over an EMULATED link of {MEGABITS} "
         f"Mbit/s and {ROUND_TRIP} ms, for {EPOCHS} epochs. The training takes about a minute. "
-        "The baseline is gossip_hvd's own all-reduce, which sends Horovod's bytes. README's tables "
-        "have more nodes and a slower link, and so larger speed-ups.",
+        "The baseline is gossip_hvd's own all-reduce, which sends Horovod's bytes. README's table "
+        "has other models and links, so expect another ratio here.",
         highlight=False,
     )
     try:
@@ -110,7 +110,9 @@ def main() -> int:
     complaints = judge(found)
     for complaint in complaints:
         console.print(complaint, style="bold red")
-    console.print(f"{'Failed' if complaints else 'Good'} after {time.monotonic() - started:.0f} s.")
+    console.print(
+        f"{'Failed' if complaints else 'Finished'} after {time.monotonic() - started:.0f} s."
+    )
     return 1 if complaints else 0
 
 

@@ -20,7 +20,7 @@ SEEDS = 1, 2, 3
 NODES, STEPS, SLEEP = 16, 200, 0.25
 
 TITLES = {
-    "none": "no delays",
+    "none": "no late machines",
     "jitter": "steps vary by 30 %",
     "pauses": "one step in 20 takes four times as long",
 }

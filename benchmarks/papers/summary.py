@@ -22,33 +22,34 @@ def table() -> str:
     punctual, also_lost = late_machines.against_horovod(runs, "none")
     lines = [
         (
-            "[time to its loss, SGD](#one-option-against-horovod-in-fp16)",
+            "[time to equal loss, SGD](#one-option-against-horovod-in-fp16)",
             slow_link.until_loss(runs).speed_up,
             "8 hosts; tiny ResNet; link scaled to ResNet-50 on gigabit",
         ),
         (
-            "[time to its loss, AdamW](#fine-tuning-with-adamw)",
+            "[time to equal loss, AdamW](#fine-tuning-with-adamw)",
             fine_tuning.until_loss(runs).speed_up,
-            "the same; tiny BERT",
+            "as above; tiny BERT",
         ),
         (
             "[a step at 1 Gbit/s](#a-model-of-real-size)",
             real["gigabit"],
-            "2 hosts; all of ResNet-50's weights",
+            f"2 hosts; ResNet-50's weights; Keras: {real['keras']:.1f}",
         ),
-        ("a step at 10 Gbit/s", real["fast"], "the same"),
+        ("a step at 10 Gbit/s", real["fast"], "as above"),
         (
             "[a run with late machines](#late-machines)",
             late,
-            f"16 nodes; float32; free link; {lost:.1f} points less accurate",
+            f"16 nodes; float32; fast link; accuracy {lost:.1f} points lower",
         ),
-        ("without late ones", punctual, f"the same; {also_lost:.1f} points less"),
+        ("without late ones", punctual, f"as above; accuracy {also_lost:.1f} points lower"),
     ]
     cells = (
         (what.replace("](#", f"]({RESULTS}#"), f"**{ratio:.1f}**", testbed)
         for what, ratio, testbed in lines
     )
-    return markdown(["against Horovod in fp16", "speed-up", "testbed; computation is sleep"], cells)
+    head = ['`"auto"` against Horovod in fp16', "speed-up", "testbed; sleep replaces computation"]
+    return markdown(head, cells)
 
 
 TABLES: Tables = {"summary": table}
