@@ -144,8 +144,9 @@ def test_a_job_without_auto_is_told_the_gain_that_auto_has():
 @pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-@pytest.mark.parametrize(("pattern", "goal"), [("jitter", 1.3), ("pauses", 1.5)])
+@pytest.mark.parametrize(("pattern", "goal"), [("jitter", 1.3), ("pauses", 1.45)])
 def test_a_whole_run_on_16_nodes_beats_a_barrier(pattern, goal, seed):
+    """On 16 nodes a delay needs 14 % more steps, so the job may take it only at a later review."""
     multiples = delays(pattern, 200, 16, seed)
     job = late_job(multiples=multiples, cluster=16, compute=1.0).train(200)
     assert multiples.max(axis=1).sum() / job.network.now > goal
