@@ -38,7 +38,7 @@ QUANTIZED = {"int8": 2.5, "int4": 1.3}
 
 def test_the_budgets_of_a_step() -> None:
     environ = {"GLOO_SOCKET_IFNAME": "lo"}
-    done = launch(PROGRAM, 4, f"{SHRINK}", *CASES, launcher="torchrun", limit=150, environ=environ)
+    done = launch(PROGRAM, 4, f"{SHRINK}", *CASES, launcher="torchrun", limit=400, environ=environ)
     assert done.code == 0, done.text
     check_cases(CASES, done.out, 4)
 
