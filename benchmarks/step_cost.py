@@ -77,21 +77,13 @@ BARE = {
 }
 ALL = BASELINES | OURS | BARE
 
-QUANTIZED = {
-    "Horovod": BASELINES["Horovod"],
-    "default": OURS["default"],
-    "int4": Run("gossip", {"wire_dtype": "int4"}),
-    "auto": Run("gossip", {"recipe": "auto"}),
-}
-"""The runs of ``--quantized``."""
 
-
-def measure(row: Row, blocks: int, runs: Mapping[str, Run] = ALL) -> dict[str, Any]:
+def measure(row: Row, blocks: int) -> dict[str, Any]:
     """Return the row's title and, for each run, the seconds of a step in each block."""
     entries = []
     model = f"--kind={row.kind}", f"--width={row.width}"
     steps = f"--warm-up={row.warm_up}", f"--blocks={blocks}"
-    for name, run in runs.items():
+    for name, run in ALL.items():
         words = "--library", run.library, "--options", json.dumps(run.options), *model, *steps
         env = {"GOSSIP_HVD_NODE_SIZE": f"{row.node_size}"}
         if run.tcp:
@@ -99,7 +91,7 @@ def measure(row: Row, blocks: int, runs: Mapping[str, Run] = ALL) -> dict[str, A
         contender = Contender(name, "step_cost", words, env)
         entries.append((Bench(1, 2 * row.node_size, None), contender))
     seconds = [ranks[0]["seconds"] for ranks in in_turns(entries, timeout=3600)]
-    return {"title": row.title, **dict(zip(runs, seconds, strict=True))}
+    return {"title": row.title, **dict(zip(ALL, seconds, strict=True))}
 
 
 def table(rows: Sequence[Mapping[str, Any]]) -> str:
@@ -115,18 +107,6 @@ def table(rows: Sequence[Mapping[str, Any]]) -> str:
     for name, baseline in pairs:
         lines.append([f"{name} ÷ {baseline}", *(_ratio(row[name], row[baseline]) for row in rows)])
     return markdown(["", *(row["title"] for row in rows)], lines)
-
-
-def quantized_sentence(rows: Sequence[Mapping[str, Any]]) -> str:
-    """Return what 4 bits and ``recipe="auto"`` add to the default's step."""
-    return "".join(
-        f'With the model "{row["title"]}", a step in int4 takes '
-        f"{_ratio(row['int4'], row['default'])} times as long as the default's, and one with "
-        f'`recipe="auto"` {_ratio(row["auto"], row["default"])} times. In that run the default '
-        f"took {1e3 * median(row['default']):.0f} ms, which is "
-        f"{_ratio(row['default'], row['Horovod'])} times Horovod's step.\n"
-        for row in rows
-    )
 
 
 def _ratio(seconds: Sequence[float], baseline: Sequence[float]) -> str:
@@ -145,14 +125,12 @@ def main() -> str | None:
     numbers = range(len(ROWS))
     parser.add_argument("--rows", type=int, nargs="+", choices=numbers, default=numbers)
     parser.add_argument("--blocks", type=int, default=21, help="turns of each job")
-    parser.add_argument("--quantized", action="store_true", help="int4 and auto against default")
     add_save(parser, "step_cost")
     given = parser.parse_args()
     if reason := refusal():
         return f"step_cost: {reason}"
-    runs = QUANTIZED if given.quantized else ALL
-    found = [measure(ROWS[number], given.blocks, runs) for number in given.rows]
-    print(quantized_sentence(found) if given.quantized else table(found))
+    found = [measure(ROWS[number], given.blocks) for number in given.rows]
+    print(table(found))
     if given.save:
         given.save.write({"rows": found})
     return None

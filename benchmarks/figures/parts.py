@@ -28,7 +28,6 @@ PARTS = {
     "steps-4-far": f"{CURVE} {FOUR} --rates 200@40 {FAR} {PARALLEL}",
     "steps-2-far": f"{CURVE} --rates 1000@40 {FAR} {PARALLEL} horovod-parallel",
     "step-cost": "step_cost",
-    "step-cost-quantized": "step_cost --quantized --rows 1",
     "steps-keras": "keras_steps",
     "sites": "curve.sites",
     "torchrun": (

@@ -61,11 +61,6 @@ def step_cost() -> str:
     return costs.table(load("step-cost")["rows"])
 
 
-def step_cost_quantized() -> str:
-    """The same in 4 bits, and with ``recipe="auto"``."""
-    return costs.quantized_sentence(load("step-cost-quantized")["rows"])
-
-
 def hosts() -> str:
     """The step against the number of hosts."""
     found = settings("hosts")
@@ -197,6 +192,5 @@ def further() -> str:
 
 
 TABLES: Tables = {
-    one.__name__: one
-    for one in (steps, step_cost, step_cost_quantized, keras, hosts, sites, plan, torchrun, further)
+    one.__name__: one for one in (steps, step_cost, keras, hosts, sites, plan, torchrun, further)
 }
