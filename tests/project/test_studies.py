@@ -205,5 +205,5 @@ def test_the_study_of_lr_correction_tunes_the_rate_and_interpolates_the_steps() 
 
 def test_every_study_answers_one_question_and_says_if_seeds_were_added() -> None:
     assert sorted(" ".join(page.QUESTIONS.values()).split()) == sorted(STUDIES)
-    marked = {name for name, study in STUDIES.items() if "results in view" in study.about}
+    marked = {name for name, study in STUDIES.items() if "results of the first" in study.about}
     assert marked == set(page.SEEDS_ADDED)
