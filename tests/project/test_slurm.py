@@ -75,8 +75,9 @@ ARGUMENTS = {"slurm.sh": [], "slurm_torchrun.sh": [], "slurm_run.sh": ["--", "py
 
 
 @pytest.mark.parametrize("script", ARGUMENTS)
-def test_each_script_asks_for_cores(slurm, tmp_path, script):
-    job = resources(slurm, tmp_path, "--ntasks-per-node=1", SCRIPTS / script, *ARGUMENTS[script])
+def test_each_script_gives_its_ranks_the_cores_of_the_job(slurm, tmp_path, script):
+    options = "--ntasks-per-node=1", "--cpus-per-task=8"
+    job = resources(slurm, tmp_path, *options, SCRIPTS / script, *ARGUMENTS[script])
     assert len(job.found) == 2, job.text
     assert "has one core" not in job.text
     for rank in job.found:
