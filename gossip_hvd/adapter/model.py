@@ -130,7 +130,7 @@ class Model:
         self._first: FirstRounds | None = None
         self.first_meeting = FirstMeeting(keeps=current.world.rank == 0)
         self._record = Recorder(key=self.key)
-        current.watch.activity.recorders.add(self._record)
+        current.watch.activity.add_recorder(self._record)
         if current.observation is not None:
             current.observation.hear(self._record)
 

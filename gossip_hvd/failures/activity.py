@@ -13,7 +13,7 @@ from types import CodeType, FrameType
 from typing import Any, Protocol
 
 from gossip_hvd.failures.collector import frame_of_thread
-from gossip_hvd.failures.events import TransferLog
+from gossip_hvd.failures.events import ByteCounts, TransferLog
 from gossip_hvd.failures.waits import Calls, Facts, Wait, current_waits, facts_of
 
 DEBUGGERS = ("bdb.py", "pdb.py", "pydevd.py", "pydevd_frame.py")
@@ -57,16 +57,20 @@ class Activity:
         self.calls: weakref.WeakSet[Calls] = weakref.WeakSet()
         self.operations: Calls | None = None
         self.skipping: weakref.WeakSet[BackgroundRounds] = weakref.WeakSet()
-        self._bytes_by_model: dict[str, int] = {}
+        self._byte_counts: list[ByteCounts] = []
+
+    def add_recorder(self, recorder: TransferLog) -> None:
+        """Register a model's transfers; its bytes still count after the model is deleted."""
+        self.recorders.add(recorder)
+        self._byte_counts.append(recorder.byte_counts)
 
     def bytes_sent(self) -> int:
-        """Return what all models of this rank have sent to other nodes; it never falls.
+        """Return the bytes that all models of this rank have sent to other nodes."""
+        return sum(counts.sent for counts in self._byte_counts)
 
-        A model that has been deleted counts with the bytes that the last call saw.
-        """
-        living = {record.key: record.bytes_sent for record in list(self.recorders)}
-        self._bytes_by_model = by_model = self._bytes_by_model | living
-        return sum(by_model.values())
+    def bytes_received(self) -> int:
+        """Return the bytes that all models of this rank have received from other nodes."""
+        return sum(counts.received for counts in self._byte_counts)
 
     def state(self) -> str:
         """One of ``record.STATES``."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 
@@ -29,13 +30,20 @@ class Event(NamedTuple):
     nbytes: int = 0
 
 
+@dataclass
+class ByteCounts:
+    """The bytes that one model has exchanged with other nodes; the counts outlive the model."""
+
+    sent: int = 0
+    received: int = 0
+
+
 class TransferLog(Protocol):
     """What a post-mortem reads of a ``transport.recorder.Recorder``, which explains the members."""
 
     key: str
     events: deque[Event]
-    bytes_sent: int
-    bytes_received: int
+    byte_counts: ByteCounts
 
     @property
     def flights(self) -> int:

@@ -308,8 +308,8 @@ class Recording:
             activity.state(),
             user_line(),
             now - max(last) if last else -1.0,
-            sum(r.bytes_sent for r in activity.recorders),
-            sum(r.bytes_received for r in activity.recorders),
+            activity.bytes_sent(),
+            activity.bytes_received(),
             tuple(
                 WaitRecord(facts.text, now - wait.since, facts.peers, facts.round, facts.segment)
                 for wait, facts in waits

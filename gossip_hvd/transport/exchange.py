@@ -272,7 +272,7 @@ class Exchange:
     def detach(self) -> None:
         """Count the remaining messages as sent, and let them no longer hold up newer rounds."""
         self._detached = True
-        self._record.bytes_sent += self._outgoing.unfinished_bytes
+        self._record.byte_counts.sent += self._outgoing.unfinished_bytes
         self._outgoing.give_up_priority()
 
     def _take_complete(self) -> list[tuple[str, Piece]]:
@@ -356,11 +356,11 @@ class Exchange:
         record, nbytes = self._record, piece.data.nbytes
         if what in INCOMING:
             self._record_piece("received", piece)
-            record.bytes_received += nbytes if self._gated else 0
+            record.byte_counts.received += nbytes if self._gated else 0
             return what == "direct receive" or self._incoming.complete_piece(piece)
         self._record_piece("sent", piece)
         if self._gated:
-            record.bytes_sent += 0 if self._detached and what == "send" else nbytes
+            record.byte_counts.sent += 0 if self._detached and what == "send" else nbytes
         else:  # Messages that need no request stay inside the node.
             record.bytes_shared += nbytes
         return what == "reported send" or (what == "send" and self._outgoing.complete_piece(piece))

@@ -11,7 +11,7 @@ import time
 from collections import deque
 from typing import Any, NamedTuple
 
-from gossip_hvd.failures.events import Event
+from gossip_hvd.failures.events import ByteCounts, Event
 
 DETACHED, DELIVERED = "detached", "delivered"
 """Events of a round that is applied before a late receiver has its messages: the sends go on in the
@@ -48,8 +48,7 @@ class Recorder:
     Attributes:
         events: the last ones, oldest first.
         count: of all events so far.
-        bytes_sent: to other nodes, so far.
-        bytes_received: from other nodes, so far.
+        byte_counts: sent to and received from other nodes, so far.
         bytes_shared: sent to ranks of the same node, so far.
         broken: True once a transfer has failed: nothing more is sent.
         early: the flight that has started during backward, until its round is due; else None.
@@ -61,11 +60,21 @@ class Recorder:
         self.key = key
         self.events: deque[Event] = deque(maxlen=capacity)
         self.count = 0
-        self.bytes_sent = self.bytes_received = 0
+        self.byte_counts = ByteCounts()
         self.bytes_shared = 0
         self.broken = False
         self.early: int | None = None
         self.heard: list[Event | Mark] | None = None
+
+    @property
+    def bytes_sent(self) -> int:
+        """The bytes sent to other nodes so far."""
+        return self.byte_counts.sent
+
+    @property
+    def bytes_received(self) -> int:
+        """The bytes received from other nodes so far."""
+        return self.byte_counts.received
 
     @property
     def flights(self) -> int:

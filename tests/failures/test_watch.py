@@ -117,22 +117,25 @@ def test_a_debugger_stops_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
         wait_until(never, 0.6)
 
 
-def test_the_bytes_of_a_rank_do_not_fall_when_a_model_is_deleted() -> None:
-    activity, first, second = Activity(0, 2, "here"), Recorder(key="0"), Recorder(key="1")
-    activity.recorders |= {first, second}
-    first.bytes_sent, second.bytes_sent = 100, 20
-    assert activity.bytes_sent() == 120
-    del first
-    second.bytes_sent += 5
-    assert len(activity.recorders) == 1
-    assert activity.bytes_sent() == 125
+def test_a_record_counts_the_bytes_of_a_deleted_model(tmp_path: Path) -> None:
+    first, second = Recorder(key="0"), Recorder(key="1")
+    with watched(9, 60, tmp_path) as (made, _):
+        made.activity.add_recorder(first)
+        made.activity.add_recorder(second)
+        first.byte_counts.sent, first.byte_counts.received = 100, 70
+        second.byte_counts.sent, second.byte_counts.received = 20, 3
+        del first
+        assert len(made.activity.recorders) == 1
+        made.recording.write("a reason", "raised")
+    found = read_record(path_of(tmp_path, 0))
+    assert (found.sent, found.received) == (120, 73)
 
 
 def test_a_rank_writes_its_record_once(tmp_path: Path) -> None:
     recorder = Recorder(key="model")
     recorder("sent", 4, 0, 1, 1, 64)
     with watched(9, 0.1, tmp_path) as (made, _):
-        made.activity.recorders.add(recorder)
+        made.activity.add_recorder(recorder)
         with pytest.raises(StallError):
             wait_until(never, 10)
         made.recording.write("another reason", "raised")
