@@ -90,7 +90,6 @@ RUNNERS = {
     "accurate-4": Runner(options={"recipe": "accurate", "bits": 4}, bits=4.5),
     "decentralized": Runner(options={"recipe": "decentralized"}, bits=4 + 1 / 8),
     "attach": Runner("attach"),
-    "attach-allreduce": Runner("attach", {"method": "allreduce"}),
     "elastic-backward": Runner("elastic"),
     "elastic-atc": Runner("elastic", {"timing": "atc"}),
     "elastic-awc": Runner("elastic", {"timing": "awc"}),

@@ -1,6 +1,6 @@
 """Measures the step times and other costs in the manual's Results, and writes all tables and plots.
 
-    python -m benchmarks.figures                 # about an hour on two idle cores; root, 16 GB
+    python -m benchmarks.figures                 # over two hours on two idle cores; root, 20 GB
     python -m benchmarks.figures --only sites    # one part again
     python -m benchmarks.figures --only          # measures nothing; writes the pages from results/
 

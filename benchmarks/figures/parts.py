@@ -30,15 +30,6 @@ PARTS = {
     "step-cost": "step_cost",
     "steps-keras": "keras_steps",
     "sites": "curve.sites",
-    "torchrun": (
-        f"{CURVE} --megabytes 8.5 --rates 0 200 --paired 2 --seconds 1 "
-        "--runners ddp-4 backward attach attach-allreduce"
-    ),
-    # Two sites of one host are a link with latency on which libraries can take turns.
-    "torchrun-far": (
-        "curve.sites --megabytes 8.5 --rows 200@40/1+1 --compute 0.2 --steps 12 "
-        "--runners ddp-4 backward attach"
-    ),
     "speeds": "speeds",
     "sharded": "sharded --only time",
     "tolerant": (

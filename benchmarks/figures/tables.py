@@ -137,21 +137,6 @@ def plan() -> str:
     )
 
 
-def torchrun() -> str:
-    """``attach`` against ``DistributedOptimizer`` and DDP."""
-    head = ["Mbit/s", "DDP", "our default, by MPI", "attached", "÷ by MPI", "÷ DDP"]
-    rows = (
-        [
-            one.link,
-            *(ms(one.values(name)) for name in ("ddp-4", "backward", "attach")),
-            *(ratio(one.values("attach"), one.values(name)) for name in ("backward", "ddp-4")),
-            ratio(one.values("attach-allreduce"), one.values("ddp-4")),
-        ]
-        for one in settings("torchrun", "torchrun-far")
-    )
-    return markdown([*head, "attached all-reduce ÷ DDP"], rows)
-
-
 def further() -> str:
     """One row for each smaller question."""
     footprint, speeds, churn = map(load, ("headline/footprint", "speeds", "churn"))
@@ -192,5 +177,5 @@ def further() -> str:
 
 
 TABLES: Tables = {
-    one.__name__: one for one in (steps, step_cost, keras, hosts, sites, plan, torchrun, further)
+    one.__name__: one for one in (steps, step_cost, keras, hosts, sites, plan, further)
 }

@@ -163,6 +163,26 @@ def test_plan_recommends_the_row_of_the_situation(
     assert "backward" in table
 
 
+@pytest.mark.parametrize(
+    ("transfer", "name", "words"),
+    [
+        (0.2, "default", "the default options"),
+        (0.5, "default", "the default options"),
+        (1.2, "int8", "8 bits"),
+        (2.0, "int8", "8 or 4 bits"),
+        (3.0, "int4", "8 or 4 bits"),
+        (4.0, "int4", "4 bits"),
+        (8.0, "delayed-int4", "4 bits, and a delay"),
+    ],
+)
+def test_the_manuals_bands_say_what_auto_chooses(transfer: float, name: str, words: str) -> None:
+    job = Job.of(4, 1, 100_000_000, 0.8, largest=options.EngineOptions().largest)
+    advice = recommend(job, Speeds.of_link(1e9 / transfer))
+    band = next(band for band in tables.BANDS.values() if transfer <= band.end)
+    assert advice.auto.name == name
+    assert words in band.auto
+
+
 def test_readmes_bands_follow_from_plan() -> None:
     """For the manual's example, each row is recommended in its band, and near the best in all."""
     job = Job.of(4, 1, 100_000_000, 0.8, largest=options.EngineOptions().largest)
@@ -267,11 +287,12 @@ def test_plan_advises_one_peer_against_stragglers_only(capsys, monkeypatch) -> N
     assert not any(row.segments for row in suitable(16))
 
 
-def test_the_overhead_of_a_step_is_what_attach_adds_on_a_fast_link() -> None:
+def test_the_overhead_of_a_step_is_half_of_what_attach_adds_on_a_fast_link() -> None:
+    """Results says so; the measured time depends on the speed of the processor."""
     rows = {row["title"]: row for row in load("step-cost")["rows"]}
     small = rows["ResNet, 5.9 MB"], rows["BERT, 2.8 MB"]
     overhead = fmean(median(row["attach"]) - median(row["alone"]) for row in small)
-    assert round(overhead, 2) == STEP_OVERHEAD
+    assert round(overhead, 2) == 2 * STEP_OVERHEAD
 
 
 @pytest.mark.extended

@@ -19,8 +19,8 @@ STEP_OVERHEAD = 0.02
 """Seconds that Python and waiting for the slower machine add to a step, whatever the model's size.
 
 The predictions of single steps leave them out, since they hardly change the order of the choices.
-This is about what ``attach`` adds to one machine's step for a model of a few megabytes, on a fast
-link and with a core for each rank (``benchmarks/results/step-cost.json``).
+This is a low estimate of what ``attach`` adds to one machine's step for a model of a few megabytes,
+on a fast link and with a core for each rank (``benchmarks/results/step-cost.json``).
 """
 
 
