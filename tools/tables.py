@@ -62,7 +62,7 @@ BANDS = {
         "the default options, or 8 bits",
         '`recipe="accurate"`, which sends half the bytes of fp16 and needs no further steps',
     ),
-    "int4": Band(3, "4 bits", "nothing"),
+    "int4": Band(3, "8 or 4 bits", "nothing"),
     "sparse": Band(
         math.inf,
         "4 bits, and a delay if that pays",
