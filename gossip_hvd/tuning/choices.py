@@ -1,9 +1,9 @@
 """The table of choices: which arguments of ``DistributedOptimizer`` suit which situation.
 
-``plan``, ``bench`` and ``report`` advise from it, ``"auto"`` chooses among its rows of gossip, and
-``python tools/tables.py`` prints some rows into the manual. Of two rows that reach the same loss
-about equally soon, the earlier is preferred. So fewer bits, which have cost no measurable accuracy,
-come before fewer peers and a delay, which have.
+``plan``, ``bench`` and ``report`` advise from it, and ``"auto"`` chooses among its rows of gossip.
+The public ``costs.recommend`` returns the rows, so users' programs may read every attribute. Of two
+rows that reach the same loss about equally soon, the earlier is preferred. So fewer bits, which
+have cost no measurable accuracy, come before fewer peers and a delay, which have.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ class Choice:
         nodes: the numbers of nodes for which it is advised.
         call: what to type, if that is not ``arguments``.
         more_steps: a factor for the steps that ``steps_needed.py`` gives for its method.
+        speed: what it gains, in a few words.
     """
 
     name: str
@@ -53,6 +54,7 @@ class Choice:
     nodes: range = ANY
     call: str = ""
     more_steps: float = 1.0
+    speed: str = ""
 
     def steps_on(self, nodes: float, optimizer: OptimizerKind = OptimizerKind.SGD) -> float:
         """The multiple of all-reduce's steps that gives its loss on so many nodes."""
@@ -109,6 +111,7 @@ CHOICES = (
         "A fast link",
         {"method": "allreduce"},
         "none: this is what Horovod does",
+        speed="none",
     ),
     Choice(
         "default",
@@ -116,12 +119,14 @@ CHOICES = (
         {},
         GOSSIP,
         FEW_NODES,
+        speed="a node waits for its peers only",
     ),
     Choice(
         "accurate",
         "Backward hides a quarter of the transfer",
         {"recipe": "accurate"},
         EXACT,
+        speed="half the bytes of fp16",
     ),
     Choice(
         "int8",
@@ -129,6 +134,7 @@ CHOICES = (
         {"wire_dtype": "int8"},
         GOSSIP,
         FEW_NODES,
+        speed="a quarter of the default's bytes",
     ),
     Choice(
         "int4",
@@ -136,12 +142,14 @@ CHOICES = (
         {"wire_dtype": "int4"},
         GOSSIP,
         FEW_NODES,
+        speed="an eighth of the default's bytes",
     ),
     Choice(
         "accurate-4",
         "A slow link, with many nodes or equal gradients",
         {"recipe": "accurate", "bits": 4},
         EXACT,
+        speed="a seventh of the bytes",
     ),
     Choice(
         "one-peer",
@@ -149,6 +157,7 @@ CHOICES = (
         {"segments": ONE_SEGMENT},
         ONE_PEER,
         FEW_NODES[2:],
+        speed="a step waits for one peer",
     ),
     Choice(
         "one-peer-int4",
@@ -156,6 +165,7 @@ CHOICES = (
         {"segments": ONE_SEGMENT, "wire_dtype": "int4"},
         ONE_PEER,
         FEW_NODES[2:],
+        speed="the same, with an eighth of the bytes",
     ),
     Choice(
         "one-peer-delayed",
@@ -163,6 +173,7 @@ CHOICES = (
         {"segments": ONE_SEGMENT, "timing": "delayed"},
         DELAY,
         FEW_NODES[2:],
+        speed="a step waits for one peer, and only if that is a whole step behind",
     ),
     Choice(
         "one-peer-delayed-int4",
@@ -170,6 +181,7 @@ CHOICES = (
         {"segments": ONE_SEGMENT, "timing": "delayed", "wire_dtype": "int4"},
         DELAY,
         FEW_NODES[2:],
+        speed="the same, with an eighth of the bytes",
     ),
     Choice(
         "delayed",
@@ -177,6 +189,7 @@ CHOICES = (
         {"timing": "delayed"},
         DELAY,
         FEW_NODES,
+        speed="the next step hides the latency",
     ),
     Choice(
         "delayed-int8",
@@ -184,6 +197,7 @@ CHOICES = (
         {"timing": "delayed", "wire_dtype": "int8"},
         DELAY,
         FEW_NODES,
+        speed="the next step hides transfer and latency",
     ),
     Choice(
         "sparse",
@@ -191,6 +205,7 @@ CHOICES = (
         {"recipe": "sparse"},
         "more steps, most of all with many nodes or small batches, where SGD can diverge",
         FEW_NODES[1:],
+        speed="under 1 % of float32's bytes",
     ),
     Choice(
         "delayed-int4",
@@ -198,6 +213,7 @@ CHOICES = (
         {"timing": "delayed", "wire_dtype": "int4"},
         DELAY,
         FEW_NODES,
+        speed="the same, with half the bytes",
     ),
     Choice(
         "decentralized",
@@ -205,6 +221,7 @@ CHOICES = (
         {"recipe": "decentralized"},
         GOSSIP,
         ANY[FEW:],
+        speed="a node waits for three peers only",
     ),
 )
 

@@ -183,6 +183,14 @@ def test_the_manuals_bands_say_what_auto_chooses(transfer: float, name: str, wor
     assert words in band.auto
 
 
+def test_recommend_says_what_each_row_gains() -> None:
+    """Only users' programs read ``speed``."""
+    advice = recommend(Job.of(4, 1, 1 << 12, 1.0), Speeds.of_link(1e8))
+    speeds = {row.name: row.speed for row, _ in advice.rows}
+    assert speeds["accurate"] == "half the bytes of fp16"
+    assert all(speeds.values())
+
+
 def test_readmes_bands_follow_from_plan() -> None:
     """For the manual's example, each row is recommended in its band, and near the best in all."""
     job = Job.of(4, 1, 100_000_000, 0.8, largest=options.EngineOptions().largest)
