@@ -124,11 +124,14 @@ def test_a_record_counts_the_bytes_of_a_deleted_model(tmp_path: Path) -> None:
         made.activity.add_recorder(second)
         first.byte_counts.sent, first.byte_counts.received = 100, 70
         second.byte_counts.sent, second.byte_counts.received = 20, 3
+        assert made.activity.bytes_sent() == 120
         del first
+        second.byte_counts.sent += 5
         assert len(made.activity.recorders) == 1
+        assert made.activity.bytes_sent() == 125
         made.recording.write("a reason", "raised")
     found = read_record(path_of(tmp_path, 0))
-    assert (found.sent, found.received) == (120, 73)
+    assert (found.sent, found.received) == (125, 73)
 
 
 def test_a_rank_writes_its_record_once(tmp_path: Path) -> None:
