@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -9,6 +10,9 @@ import tensorflow as tf
 from tensorflow.python.framework import ops
 
 CALLS = ("PartitionedCall", "StatefulPartitionedCall")
+
+GRADIENT_SCOPE = re.compile(r"(gradient_tape|gradients)(_\d+)?/")
+"""Matches the names of backward's operations. TensorFlow numbers a scope that is opened again."""
 
 
 class BackwardPositions:
@@ -49,7 +53,7 @@ def _computes_gradients(operation: Any) -> bool:
     if operation.type in CALLS:  # TensorFlow inlines a function, unless XLA compiles it.
         attributes = operation.node_def.attr
         return "backward" in attributes["f"].func.name and not attributes["_XlaMustCompile"].b
-    return "gradient_tape/" in operation.name or "gradients/" in operation.name
+    return GRADIENT_SCOPE.search(operation.name) is not None
 
 
 def when_traced(action: Callable[[], None]) -> None:
@@ -61,7 +65,10 @@ def start_of_backward(gradients: Sequence[Any]) -> list[Any]:
     """Return the first of these gradients to be computed, and all that brings the step's data."""
     graph, positions = tf.compat.v1.get_default_graph(), BackwardPositions()
     computed = [gradient for gradient in gradients if positions.of([gradient])]
-    first = [min(computed, key=lambda one: positions.of([one]))] if computed else gradients
+    # The operations of a ``tf.custom_gradient`` have no positions, but are traced in their order.
+    traced = {operation: place for place, operation in enumerate(graph.get_operations())}
+    computed.sort(key=lambda one: (positions.of([one]), traced[one.op]))
+    first = computed[:1] or gradients
     batches = [one for one in graph.get_operations() if one.type.startswith("IteratorGetNext")]
     arguments = [tensor for tensor in graph.inputs if tensor.dtype != tf.resource]
     return [*first, *batches, *arguments]

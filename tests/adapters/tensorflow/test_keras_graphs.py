@@ -19,6 +19,7 @@ import gossip_hvd.keras as hvd
 import gossip_hvd.tensorflow as hvd_tf
 from gossip_hvd.adapter.checks.overlap import SURPLUS
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.tensorflow.graphs import BackwardPositions, start_of_backward
 from gossip_hvd.tensorflow.host_calls import in_xla
 
 PAIR = on(["tensorflow"], [Job(2)])
@@ -224,6 +225,29 @@ def test_a_stateful_operation_that_holds_the_buckets_up_is_named(me: Rank) -> No
                 model.train_on_batch(*data(me.rank))
         told = ["stateful operation" in line for line in said if "do not overlap" in line]
         assert told == [True] * (expected and me.rank == 0)
+
+
+@pytest.mark.parametrize("scope", ["gradient_tape", "by_hand"])
+def test_backward_starts_with_the_last_layer_also_if_all_gradients_are_custom(scope):
+    @tf.custom_gradient
+    def times(x, weight):
+        def backward(upstream):
+            with tf.name_scope(scope):  # TensorFlow numbers it from the second layer on.
+                return upstream * weight, upstream * x
+
+        return x * weight, backward
+
+    @tf.function(autograph=False)
+    def step(x):
+        with tf.GradientTape() as tape:
+            loss = tf.square(functools.reduce(times, map(tf.convert_to_tensor, weights), x))
+        gradients = tape.gradient(loss, weights)
+        assert start_of_backward(gradients)[0] is gradients[-1]
+        places.extend(BackwardPositions().of([gradient]) for gradient in gradients)
+
+    weights, places = [tf.Variable(1.0) for _ in range(3)], []
+    step.get_concrete_function(tf.constant(1.0))
+    assert len({*places}) == (3 if scope == "gradient_tape" else 1)
 
 
 @pytest.mark.extended
