@@ -8,6 +8,10 @@ link is used, and in pieces or fused messages of which size (see ``flows``).
 Requests and sends pass through the same scheduler (see ``traffic``). Messages may be added chunk by
 chunk, as their memory becomes free; their number is known from the beginning.
 
+In an all-reduce on a fast link, requests and windows would take much of the processor's time.
+There a receiver may send each peer one request for all messages of the stage, which then travel
+whole as soon as they are added. Each receiver decides that alone, by its own estimate of the link.
+
 On a link with latency every request and every handshake of MPI would cost a trip. There both ends
 cut all data into the wire's *fragments*, which need no handshake, and a sender has a *credit* of
 one bandwidth-delay product, which it sends unrequested. So a stage takes one one-way trip beside
@@ -53,6 +57,9 @@ REQUEST, UNUSED = 4 + MAX_FUSED_PARTS, -1
 """A request has so many int32 numbers: the round, its kind, ``LinkEstimator.congested``, the end of
 the piece, and tags or ``UNUSED``."""
 
+WHOLE_STAGE = -1
+"""As the end of a requested piece: all messages of the stage, each in one piece."""
+
 LATE = 2e-3
 """Seconds of a wait without a request from a peer, after which that peer counts as late. Ranks that
 keep in step come sooner, and their messages are not worth copying."""
@@ -91,6 +98,8 @@ class Exchange:
         gated: whether messages must be requested; not within a node.
         all_to_all: whether every rank sends to all its peers. Then rank r sends to r + 1, r + 2, …,
             so that they do not all load one link at a time.
+        paced: False to request all messages of a peer at once, unless the wire has fragments. The
+            caller should then add those to receive before their senders have them.
         order_timeout: 0, unless all ranks add their messages in about one order; see ``Flows``.
         fusible: the messages, to receive and to send, that may wait for each other. They are fused
             where the wire has fragments; elsewhere the receiver fuses what it has at hand.
@@ -98,6 +107,9 @@ class Exchange:
         asking: limits what this rank requests, over all its exchanges; None for no limit.
         sending: likewise, limits what it sends.
         record: told of every event.
+
+    Attributes:
+        requests_once: whether each peer gets one request, for all its messages.
     """
 
     def __init__(
@@ -111,6 +123,7 @@ class Exchange:
         purpose: tuple[int, str] = (0, ""),
         gated: bool = True,
         all_to_all: bool = False,
+        paced: bool = True,
         order_timeout: float = 0.0,
         fusible: tuple[Iterable[Expected], Iterable[Expected]] = ((), ()),
         sharers: int = 1,
@@ -141,6 +154,9 @@ class Exchange:
         self._outgoing = flows(going, sending, backlog=backlog)
         if all_to_all:
             self._outgoing.peer_order = lambda peer: (peer < wire.rank, peer)
+        self._unrequested_peers = set(coming)
+        self.requests_once = gated and not (paced or self._fragment)
+        self._unpaced_peers: set[int] = set()  # which have requested all their messages
         self._requests_expected = Counter(going)
         # A sender that uses its credit cannot know which messages its receiver would fuse.
         self._fused_bytes = asking.max_fused_bytes if gated and not self._fragment else 0
@@ -164,6 +180,9 @@ class Exchange:
         Up to ``batch`` bytes that are adjacent in memory travel as one piece, unless the link has
         become slow.
         """
+        if self.requests_once:
+            self._receive_unpaced(messages)
+            return
         messages = self._incoming_groups.add(messages)
         uncut = min(batch, self._link.window // MIN_PIECES) if batch and self._fused_bytes else 0
         if uncut:
@@ -177,13 +196,16 @@ class Exchange:
     def send(self, messages: Iterable[Message]) -> None:
         """Send these messages, each once its receiver has requested it."""
         for message in self._outgoing_groups.add(messages):
-            if self._gated:
-                self._outgoing.register(message)
-                self._awaiting_request[message.peer, message.tag] = message
-                if self._fragment:
-                    self._on_credit.append(message)
-            else:
+            if not self._gated:
                 self.send_direct(message)
+                continue
+            self._outgoing.register(message)
+            if message.peer in self._unpaced_peers:
+                self._send_piece(self._outgoing.start_whole(message))
+                continue
+            self._awaiting_request[message.peer, message.tag] = message
+            if self._fragment:
+                self._on_credit.append(message)
         self._grant_early_requests()
         self._outgoing.start_pieces(self._send_piece)
 
@@ -304,12 +326,26 @@ class Exchange:
         if self._gated:
             message = piece.message
             stop = REST if message.started == message.data.nbytes else message.started
-            tags = [part.tag for part in message.parts]
-            said = [self._purpose[0], self._kind, self._link.congested, stop, *tags]
-            words = np.array(said + [UNUSED] * (REQUEST - len(said)), np.int32)
-            self._post_whole(
-                "own request", Message(message.peer, self._request_tag, words.view(np.uint8))
-            )
+            self._send_request(message, stop)
+
+    def _receive_unpaced(self, messages: Iterable[Message]) -> None:
+        """Post these receives, and then request the whole stage from peers that lack a request."""
+        first_by_peer: dict[int, Message] = {}
+        for message in messages:
+            self._incoming.register(message)
+            self._post("receive", self._incoming.start_whole(message))
+            if message.peer in self._unrequested_peers:
+                first_by_peer.setdefault(message.peer, message)
+        for message in first_by_peer.values():
+            self._send_request(message, WHOLE_STAGE)
+        self._unrequested_peers.difference_update(first_by_peer)
+
+    def _send_request(self, message: Message, stop: int) -> None:
+        tags = [part.tag for part in message.parts]
+        said = [self._purpose[0], self._kind, self._link.congested, stop, *tags]
+        words = np.array(said + [UNUSED] * (REQUEST - len(said)), np.int32)
+        request = Message(message.peer, self._request_tag, words.view(np.uint8))
+        self._post_whole("own request", request)
 
     def _send_piece(self, piece: Piece) -> None:
         piece.message.before_send()
@@ -336,11 +372,20 @@ class Exchange:
         self._has_requested[peer] = True
         named = [(peer, tag) for tag in tags[: len(tags) - tags.count(UNUSED)]]
         self._record("request", self.flight, self.stage, chunk_index_of(tags[0]), peer)
+        if stop == WHOLE_STAGE:
+            self._send_unpaced_to(peer)
+            return
         if stop == REST:
             self._requests_expected[peer] -= len(named)
         self._post_request_receive(peer)
         # With fragments the sender has fused the same messages already, under the first tag.
         self._grant_request(named[:1] if self._fragment else named, stop)
+
+    def _send_unpaced_to(self, peer: int) -> None:
+        """Send this peer's messages that are ready; ``send`` starts its later ones at once."""
+        self._unpaced_peers.add(peer)
+        for key in [key for key in self._awaiting_request if key[0] == peer]:
+            self._send_piece(self._outgoing.start_whole(self._awaiting_request.pop(key)))
 
     def _grant_early_requests(self) -> None:
         """Grant the requests that arrived before their messages were ready."""

@@ -108,9 +108,17 @@ class Flows:
 
     def enqueue(self, message: Message, size: int | None = None) -> None:
         """Queue one piece of that size; by default the whole message, to be cut later."""
+        self._queues.setdefault(self._queue_of(message), deque()).append((message, size))
+
+    def start_whole(self, message: Message) -> Piece:
+        """Return a registered message as one piece, which starts now whatever the window allows."""
+        queue, nbytes = self._queue_of(message), message.data.nbytes
+        self._traffic.reserve(queue, nbytes)
+        return self._next_piece(queue, message, nbytes)
+
+    def _queue_of(self, message: Message) -> QueueKey:
         flight, stage = self._turn
-        queue = QueueKey(flight, message.position, stage, message.peer)
-        self._queues.setdefault(queue, deque()).append((message, size))
+        return QueueKey(flight, message.position, stage, message.peer)
 
     def grant(self, message: Message, stop: int) -> None:
         """Allow a message's first ``stop`` bytes to be sent; the new ones become one piece."""

@@ -13,9 +13,9 @@ of the link from the current round, and steps would be short and long in turn.
 
 Each model on a rank has one ``Traffic`` for its requests and one for its sends, made anew when the
 nodes change. The receiver chooses the size of the pieces, and its window paces the link, since a
-small send is complete as soon as a socket has it. But every send also passes ``try_reserve``, so a
-limit on sending belongs there. ``tests/transport/test_virtual_time.py`` holds steps to the link's
-bound.
+small send is complete as soon as a socket has it. Every piece that a sender starts passes
+``try_reserve`` too, so a limit on sending belongs there; only an all-reduce on a fast link has no
+window (``needs_pacing``). ``tests/transport/test_virtual_time.py`` holds steps to the link's bound.
 """
 
 from __future__ import annotations
@@ -51,6 +51,11 @@ ALL_TO_ALL_PIECE_TIME = 2 * SHORT_QUEUE_TIME
 """Seconds that a piece of an all-to-all may take on the link. If its size followed each peer's
 share, many hosts would spend their processors on small pieces, measure a lower bandwidth for it,
 and make their pieces smaller still."""
+
+UNPACED_RATE, UNPACED_SECONDS = 30e6, 2.0
+"""An all-reduce needs no window on a link of at least so many bytes per second, if a stage takes at
+most so long. Pacing would then cost more processor time than it saves on the link; on a slower
+link it keeps MPI's handshakes from queueing behind data."""
 
 MIN_PIECES, MAX_PIECES = 2, 32
 """The window holds at least the first number of pieces for each peer, but this rule never raises it
@@ -176,6 +181,11 @@ class Traffic:
         )
         return min(1.0, size / self._piece)
 
+    def needs_pacing(self, nbytes: int) -> bool:
+        """Return whether a stage of an all-reduce that receives so many bytes needs the window."""
+        rate = self.link.rate
+        return not self._adapts or rate < UNPACED_RATE or nbytes > rate * UNPACED_SECONDS
+
     def use_estimator_of(self, receiving: Traffic) -> None:
         """Use the receiving side's estimates, since a send is complete before it has travelled."""
         self.link, self._measures = receiving.link, False
@@ -260,18 +270,27 @@ class Traffic:
             first: whether no earlier position of its stage is waiting.
         """
         with self._lock:
-            now, flow = self.clock(), (queue.flight, queue.stage, queue.peer)
+            now = self.clock()
             if not self._window_allows(queue, share, nbytes, sharing, first, now):
                 return False
-            if self._measures:
-                self.link.note_sender(queue.flight, queue.peer)
-                if not self._in_flight:
-                    self.link.begin_sample(now)
-            self._in_flight[flow] += nbytes
-            self.in_flight += nbytes
-            if now <= self._moved_at.get(flow, now) + sharing.timeout:  # A straggler delays once.
-                self._moved_at[flow] = now
+            self._count_in_flight(queue, nbytes, now, sharing.timeout)
             return True
+
+    def reserve(self, queue: QueueKey, nbytes: int) -> None:
+        """Count ``nbytes`` more as in flight, whatever the window allows."""
+        with self._lock:
+            self._count_in_flight(queue, nbytes, self.clock(), ORDER_TIMEOUT)
+
+    def _count_in_flight(self, queue: QueueKey, nbytes: int, now: float, timeout: float) -> None:
+        flow = queue.flight, queue.stage, queue.peer
+        if self._measures:
+            self.link.note_sender(queue.flight, queue.peer)
+            if not self._in_flight:
+                self.link.begin_sample(now)
+        self._in_flight[flow] += nbytes
+        self.in_flight += nbytes
+        if now <= self._moved_at.get(flow, now) + timeout:  # A straggler delays once.
+            self._moved_at[flow] = now
 
     def end_reservation(self, queue: QueueKey, nbytes: int, since: float, queued: int = 0) -> None:
         """Record that ``nbytes`` have arrived or have been sent.

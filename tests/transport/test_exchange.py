@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random as stdlib_random
 import threading
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass, field
 from itertools import combinations, product
 from typing import Any
@@ -322,6 +322,55 @@ def test_an_all_to_all_cuts_a_chunk_by_the_links_rate_however_many_messages_peer
     flows.enqueue(chunk)
     flows.start_pieces(started.append)
     assert started[0].data.nbytes == pytest.approx(chunk.data.nbytes / pieces, abs=1)
+
+
+@pytest.mark.parametrize(
+    ("rate", "nbytes", "adapts", "expected"),
+    [
+        (100e6, 1 << 26, True, False),
+        (100e6, 1 << 30, True, True),
+        (1e6, 1 << 10, True, True),
+        (0.0, 0, True, True),
+        (100e6, 1 << 26, False, True),
+    ],
+    ids=["fast", "a long stage", "slow", "not measured", "the user's limit"],
+)
+def test_only_a_short_stage_on_a_fast_link_needs_no_pacing(rate, nbytes, adapts, expected):
+    traffic = Traffic(1 << 20, 1 << 18, adapts=adapts)
+    traffic.link.rate = rate
+    assert traffic.needs_pacing(nbytes) == expected
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_each_receiver_decides_alone_whether_one_request_serves_a_whole_stage(seed):
+    draw, board, ranks = stdlib_random.Random(seed), Switchboard(3), range(3)
+    sizes, requests = (5, 3 * EAGER, 700, EAGER), Counter()
+
+    class CountingWire(MemoryWire):
+        def send(self, peer, tag, values):
+            requests[self.rank] += tag == REQUEST
+            return super().send(peer, tag, values)
+
+    ends, additions, received, traffics = [], [], [], []
+    for rank in ranks:
+        keys = [(peer, chunk) for peer in ranks if peer != rank for chunk in range(len(sizes))]
+        peers = [peer for peer, _ in keys]
+        traffics += [Traffic(EAGER, EAGER), Traffic(EAGER, EAGER)]
+        how = {"asking": traffics[-2], "sending": traffics[-1], "paced": rank == 2}
+        ends.append(Exchange(CountingWire(rank, board), 0, 0, peers, peers, **how))
+        for peer, chunk in keys:
+            tag, size = tag_of("data", 0, 0, chunk), sizes[chunk]
+            received.append((Message(peer, tag, data(size)), 1 + 10 * peer + chunk))
+            additions.append((ends[-1].receive, received[-1][0]))
+            additions.append((ends[-1].send, Message(peer, tag, data(size, 1 + 10 * rank + chunk))))
+    draw.shuffle(additions)
+    for add, message in additions:
+        add([message])
+        draw.choice(ends).poll()
+    finish(ends, seed)
+    assert all((message.data == value).all() for message, value in received)
+    assert requests[0] == requests[1] == 2 < requests[2]
+    assert [traffic.in_flight for traffic in traffics] == [0] * 6
 
 
 def test_a_peer_with_a_tiny_share_does_not_lift_the_window() -> None:

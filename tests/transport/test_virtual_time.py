@@ -6,6 +6,7 @@ wait behind data in the model's single queue, which costs more than on the testb
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 
 import pytest
@@ -13,6 +14,7 @@ from virtual_steps import TimedJob
 
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.transport import EAGER, FAR, estimator, flows, traffic
+from gossip_hvd.transport.exchange import Exchange
 from gossip_hvd.transport.virtual_network import VirtualNetwork
 
 TWO = TimedJob(jitter=0.05, warm_up=2, steps=3, polling_thread=True)
@@ -57,6 +59,21 @@ def test_a_small_all_reduce_is_faster_if_its_requests_do_not_queue_behind_data(m
     seconds = job.step_seconds()
     monkeypatch.setattr(RankContext, "has_small_parts", False)
     assert seconds < 0.93 * job.step_seconds()
+
+
+@pytest.mark.parametrize(("bandwidth", "requests_once"), [(100e6, True), (4e6, False)])
+def test_an_all_reduce_on_a_fast_link_has_one_request_for_each_peer_and_stage(
+    bandwidth, requests_once, monkeypatch
+):
+    def count(self, *arguments):
+        requests[self.flight] += 1
+        send_request(self, *arguments)
+
+    requests, send_request = Counter(), Exchange._send_request
+    monkeypatch.setattr(Exchange, "_send_request", count)
+    job = TimedJob(3, bandwidth=bandwidth, nbytes=1_200_000, compute=0.01, method="allreduce")
+    replace(job, warm_up=1, steps=2, poll_interval=2e-3).step_seconds()
+    assert (requests[max(requests)] == 3 * 2 * 2) == requests_once
 
 
 @pytest.mark.release

@@ -94,7 +94,7 @@ class Flight:
             self._begin_stage(buffers)
         if spec.pipelined:
             self._begin_stage(buffers.second)
-        for stage in self.stages if self._requests_at_once(source) else ():
+        for stage in self._stages_requested_at_once(source):
             stage.request(sorted(stage.waiting, reverse=True))
         self._copy: GradientCopy | None = None
         if memory is not None:
@@ -104,6 +104,12 @@ class Flight:
         self.ready = ReadyChunks(ctx.layout, self.unadmitted, source, budget) if source else None
         if rules.starts_in_backward:
             _pinned_wires[id(self)], self._record.early = ctx.wire, spec.sequence
+
+    def _stages_requested_at_once(self, source: Source | None) -> list[StageRun]:
+        if self._requests_at_once(source):
+            return self.stages
+        # A mean leaves its owner only after this rank's term, so its receive is never too late.
+        return [stage for stage in self.stages[:1] if stage.exchange.requests_once]
 
     def _requests_at_once(self, source: Source | None) -> bool:
         """Return whether all chunks are requested at the start of backward, on an idle link.

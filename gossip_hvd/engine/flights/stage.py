@@ -129,6 +129,7 @@ class StageRun:
             [message.peer for message in going],
             purpose=(spec.plan.number, stage.rule),
             all_to_all=stage.grid == "parts",
+            paced=self._needs_pacing(),
             order_timeout=ctx.asking.order_timeout(self.nbytes // 2) if spec.predicted else 0.0,
             fusible=(coming, going) if stage.sparse else ((), ()),  # Its chunks come all at once.
             # Backward finishes the shards one after the other, so the ranks take turns.
@@ -313,6 +314,13 @@ class StageRun:
     def resend(self, snapshot: SentSnapshot) -> None:
         """Let ``admit`` send what a stopped job had sent."""
         self._outbox.before = snapshot.by_chunk(self.states)
+
+    def _needs_pacing(self) -> bool:
+        spec, ctx = self._spec, self._spec.ctx
+        # A sharded model has no memory for early messages, and the hosts of a site share an uplink.
+        if not spec.averages_gradients or ctx.sharded or ctx.spread:
+            return True
+        return ctx.asking.needs_pacing(self.nbytes // 2)
 
     def _expected_messages(
         self, notes_in: Iterable[Message], notes_out: Iterable[Message]
