@@ -15,6 +15,9 @@ for one in a round and in a dry run. So a smaller gain than that changes nothing
 
 **Gossip must save a wait.** With ``method="auto"`` a job begins with the exact all-reduce, and
 gossip is not expected to be faster than that would be on a free link with punctual peers.
+
+**An all-reduce that waits for its link times that link in every step.** While its steps stay as
+they were at the last decision, a review makes no dry run and decides nothing (``is_settled``).
 """
 
 from __future__ import annotations
@@ -97,6 +100,8 @@ class LinkState:
         has_returned: whether the last change was a return.
         is_against_lateness: whether machines were late at the last change.
         has_named_sparse: whether the job has been told of the sparse recipe.
+        settled: the steps with which the last review has kept an all-reduce that waits for its
+            link; otherwise None.
     """
 
     candidates: tuple[ExchangeConfig, ...]
@@ -112,6 +117,7 @@ class LinkState:
     has_returned: bool = False
     is_against_lateness: bool = False
     has_named_sparse: bool = False
+    settled: RecentSteps | None = None
 
     @property
     def present(self) -> ExchangeConfig:
@@ -178,6 +184,15 @@ def needs_probe(state: LinkState, steps: RecentSteps) -> bool:
     return is_notable(lost, steps.compute) or state.present != state.candidates[0]
 
 
+def is_settled(state: LinkState, steps: RecentSteps) -> bool:
+    """Whether the steps are as at the last decision, which a review would therefore repeat."""
+    if (known := state.settled) is None:
+        return False
+    pairs = (known.compute, steps.compute), (known.waited, steps.waited), (known.load, steps.load)
+    are_as_before = all(abs(now - then) <= ERROR * then for then, now in pairs)
+    return are_as_before and steps.mean_wait <= (1 + ERROR) * known.mean_wait
+
+
 def is_urgent(steps: RecentSteps) -> bool:
     """Whether the rounds until the first review would take so long that it is worth one before."""
     return steps.part * steps.waited > max(URGENT_FACTOR * steps.compute, URGENT_SECONDS)
@@ -215,6 +230,9 @@ def update(state: LinkState, measured: Measured) -> tuple[LinkState, Decision]:
     decision = Decision(config, reason, before, after, ratio, promised, names_sparse)
 
     state = replace(state, expected=None, has_named_sparse=state.has_named_sparse or names_sparse)
+    is_final = wanted == present and not measured.is_early
+    is_timed = is_final and _steps_time_the_link(model, present, measured.steps)
+    state = replace(state, settled=measured.steps if is_timed else None)
     if not measured.is_early:
         state = _with_next_review(replace(state, chosen=config), model, after)
     if config != present:
@@ -227,6 +245,19 @@ def update(state: LinkState, measured: Measured) -> tuple[LinkState, Decision]:
             rounds_to_review=TRIAL,
         )
     return state, decision
+
+
+def _steps_time_the_link(model: StepModel, config: ExchangeConfig, steps: RecentSteps) -> bool:
+    """Whether these options all-reduce, and most of their wait would change with the link."""
+    if not config.method or model.late is not None or not is_notable(steps.waited, steps.compute):
+        return False
+    return 2 * _link_wait(model, config) >= steps.waited
+
+
+def _link_wait(model: StepModel, config: ExchangeConfig) -> float:
+    """Return the seconds that a free link would save these options."""
+    on_free_link = model._replace(transfer=0.0, latency=0.0)
+    return model.punctual_step(config) - on_free_link.punctual_step(config)
 
 
 def _learn(state: LinkState, measured: Measured) -> tuple[LinkState, StepModel]:
@@ -350,7 +381,7 @@ def _reason(
         return Reason.NO_LONGER_NEEDED
     on_free_link = model._replace(transfer=0.0, latency=0.0).punctual_step(present)
     causes = {
-        Reason.WAITS_FOR_LINK: model.punctual_step(present) - on_free_link,
+        Reason.WAITS_FOR_LINK: _link_wait(model, present),
         Reason.WAITS_FOR_PEERS: model.late_wait(present),
     }
     if model.bits_with(config) >= model.bits_with(present):  # Fewer bits cost processor time.

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from tuned_job import LAYOUT, METHOD, RECIPE, TunedJob
 
+from gossip_hvd.engine.autotune.dry_run import DryRun
 from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods import AllReduce, Crossover, RoundedAllReduce
@@ -87,6 +88,20 @@ def test_with_skew_it_never_gossips_and_says_so_once():
     assert job.method == FOUR_BITS
     assert "recipe='accurate', bits=4" in line
     assert line.endswith("will not gossip, since the nodes' data differ.")
+
+
+def test_an_all_reduce_makes_no_dry_run_until_its_steps_change(monkeypatch):
+    def count(self, clock):
+        dry_runs.append(len(job.ends))
+        return seconds(self, clock)
+
+    dry_runs, seconds = [], DryRun.seconds
+    monkeypatch.setattr(DryRun, "seconds", count)
+    job = job_with(SLOW, SKEW, cluster=2)
+    assert job.train(6 * TRIAL).method == FOUR_BITS
+    assert max(dry_runs) < 2 * TRIAL
+    job.set_transfer(0.001)
+    assert job.train(12 * TRIAL).method == AllReduce()
 
 
 def test_it_does_not_gossip_if_the_optimizers_state_could_not_be_merged():

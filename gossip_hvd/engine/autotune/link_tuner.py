@@ -255,6 +255,10 @@ class LinkTuner(Tuner):
             if not is_early:
                 self.state = link_policy.postponed(self.state, steps.compute)
                 self._rounds_to_review = self.state.rounds_to_review
+        elif link_policy.is_settled(self.state, steps):
+            self._forget_times()
+            self.state = link_policy.postponed(self.state, steps.compute + steps.waited)
+            self._rounds_to_review = self.state.rounds_to_review
         elif not is_early or link_policy.is_urgent(steps):
             yield from self._decide(steps, is_early=is_early)
         self.awaits_review = is_early and not leader.rounds

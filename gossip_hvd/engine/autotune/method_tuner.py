@@ -14,6 +14,7 @@ Under fault tolerance a change between the two is a transaction: all survivors m
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from gossip_hvd.engine.autotune.link_tuner import LinkTuner
@@ -88,6 +89,7 @@ class MethodTuner(LinkTuner):
         super().__init__(method, asked, say, times_peers=True, **common)
         self._why_no_merge, self._gossip_overlaps = why_no_merge, gossip_overlaps
         self._phase, self._evidence = Phase(), _Evidence()
+        self._reviewed = _Evidence()  # what the ranks knew at the last review
         self._unsaid_cause = ""
         self._may_gossip = False
         self._reviews_without_verdict = 0
@@ -183,6 +185,9 @@ class MethodTuner(LinkTuner):
         self._reviews_without_verdict += awaits_verdict
         if self._reviews_without_verdict == MOST_REVIEWS_WITHOUT_VERDICT:
             self._forbid_gossip(NO_VERDICT)
+            known = known._replace(forbids_gossip=True)
+        if known != self._reviewed:  # The decision may differ now, although the steps do not.
+            self._reviewed, self.state = known, replace(self.state, settled=None)
         yield from super()._review(is_early=is_early)
         if awaits_verdict and self.state.present != self.state.candidates[0]:
             self._rounds_to_review = min(self._rounds_to_review, TRIAL)
