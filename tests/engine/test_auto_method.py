@@ -13,6 +13,7 @@ from gossip_hvd.methods import AllReduce, Crossover, RoundedAllReduce
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.tuning.findings import DATA_SKEW, SHUFFLED_DATA, Finding
 from gossip_hvd.tuning.link_policy import TRIAL
+from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 SHUFFLED = Finding(SHUFFLED_DATA, 6, "")
 SKEW = Finding(DATA_SKEW, 6, "the nodes' data differ")
@@ -67,6 +68,14 @@ def test_on_a_slow_link_it_gossips_after_the_first_review():
     assert job.choice == ("delayed", "int4")
     assert job.step_seconds() < before / 1.5
     assert "chosen method='crossover', timing='delayed', wire_dtype='int4'" in job.said[1]
+
+
+def test_the_printed_options_of_gossip_include_a_correction_that_is_in_effect():
+    job = job_with(SLOW, SHUFFLED, cluster=2)
+    for engine in job.engines:
+        engine.tuner.optimizer = OptimizerKind.CORRECTED
+    assert job.train(TRIAL + 1).method == Crossover()
+    assert "wire_dtype='int4', lr_correction=True" in job.said[-1]
 
 
 def test_it_does_not_gossip_before_the_data_are_known_to_be_shuffled():

@@ -31,6 +31,7 @@ from gossip_hvd.tuning.config import ExchangeConfig, candidates
 from gossip_hvd.tuning.findings import SHUFFLED_DATA, Finding
 from gossip_hvd.tuning.link_policy import TRIAL, Decision, LinkState
 from gossip_hvd.tuning.step_time import MethodChoice
+from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 PURPOSE = "choose their method"
 
@@ -225,8 +226,9 @@ class MethodTuner(LinkTuner):
     def _typed(self) -> str:
         if not self._phase.gossips:
             return f"{self.state.present}"
+        rate = ", lr_correction=True" if self.optimizer is OptimizerKind.CORRECTED else ""
         drift = ", drift_correction=True" if self.rounds.drift_correction else ""
-        return f"method={self._method.name!r}, {super()._typed()}{drift}"
+        return f"method={self._method.name!r}, {super()._typed()}{rate}{drift}"
 
 
 def _no_messages() -> Generator[Subject, None, None]:
