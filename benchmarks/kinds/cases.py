@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from benchmarks.papers.cases import Case, Runs, finals
-from benchmarks.papers.entrants import AUTO_METHOD, REPLAYED
+from benchmarks.papers.entrants import AUTO_METHOD, BARE, REPLAYED
 from benchmarks.race.saving import RESULTS
 
 SAVED = RESULTS / "kinds" / "runs.jsonl"
@@ -18,7 +18,10 @@ LENGTHS = STEPS, 180, 270
 SLEEP, TRANSFER_OVER_COMPUTE = 0.2, 5
 HOROVOD, HOROVOD_FP16 = "Horovod", "Horovod, fp16"
 
-TIMED_STEPS = {HOROVOD_FP16: 4, AUTO_METHOD: 64}
+FOUR_BITS = "recipe='accurate', bits=4"
+"""The choice whose floor ``BARE`` measures."""
+
+TIMED_STEPS = {HOROVOD_FP16: 4, AUTO_METHOD: 64, BARE: 32}
 """How many of a whole run's first steps are timed on the slow link."""
 
 
@@ -73,6 +76,10 @@ def sufficient_steps(runs: Runs, kind: str) -> int | None:
 
 
 def is_missing(runs: Runs, case: Case) -> bool:
-    """Whether a run is not stored, and no shorter ones have made it needless."""
-    is_needless = case.entrant == REPLAYED and sufficient_steps(runs, case.task) is not None
-    return case not in runs and not is_needless
+    """Whether a run is not stored, and no other one has made it needless."""
+    if case in runs:
+        return False
+    if case.entrant == BARE:
+        timed = runs.get(on_link(AUTO_METHOD, case.task))
+        return timed is None or timed["choices"][-1][0] == FOUR_BITS
+    return case.entrant != REPLAYED or sufficient_steps(runs, case.task) is None

@@ -19,11 +19,11 @@ from unittest import mock
 
 import torch
 
-from benchmarks.kinds.cases import STEPS, is_missing, on_link
+from benchmarks.kinds.cases import KINDS, STEPS, is_missing, on_link
 from benchmarks.kinds.jobs import JOBS, Job
 from benchmarks.kinds.seconds import choices_by_step
 from benchmarks.papers.cases import Case, Run, Runs, read_runs, store_run
-from benchmarks.papers.entrants import AUTO_METHOD, ENTRANTS, REPLAYED
+from benchmarks.papers.entrants import AUTO_METHOD, BARE, ENTRANTS, REPLAYED
 from benchmarks.papers.program import RANK, SIZE, distributed, set_links
 from benchmarks.papers.stretch import Stretch
 
@@ -45,7 +45,7 @@ def warm_up(job: Job) -> None:
 
 def step_optimizer(job: Job, optimizer: Any) -> None:
     """Take the optimizer's step, with clipping as Horovod's manual has it."""
-    if not job.max_norm:
+    if not (job.max_norm and hasattr(optimizer, "synchronize")):
         optimizer.step()
         return
     optimizer.synchronize()
@@ -70,7 +70,12 @@ def train(library: Any, case: Case) -> Run:
 
     set_links(library, case, case.megabits)
     clock = [time.perf_counter()]
-    _, optimizer = distributed(library, case, job, optimizer)
+    if case.entrant == BARE:
+        from benchmarks.kinds.bare import BareAllReduce  # Horovod's ranks import none of ours.
+
+        optimizer.register_step_pre_hook(BareAllReduce(KINDS[case.task].weights))
+    else:
+        _, optimizer = distributed(library, case, job, optimizer)
     gossip: Any = getattr(optimizer, "gossip", None)
     for step in range(case.steps):
         optimizer.param_groups[0]["lr"] = job.rate * job.rate_factor((step + 0.5) / length)

@@ -20,7 +20,7 @@ from benchmarks.kinds.cases import (
 )
 from benchmarks.kinds.seconds import choices_by_step, settled_step, whole_seconds
 from benchmarks.papers.cases import Case, Runs, finals, read_runs
-from benchmarks.papers.entrants import AUTO_METHOD, REPLAYED
+from benchmarks.papers.entrants import AUTO_METHOD, BARE, REPLAYED
 from benchmarks.papers.time_to_loss import TimeToLoss, time_to_loss
 from benchmarks.studies.claims import Interval
 from tools.tables import Tables, markdown
@@ -114,11 +114,18 @@ def fast_table(runs: Runs, kinds: Sequence[str]) -> str:
     return markdown(["fast link", "Horovod's test loss", "ours, % more", "ends with"], rows)
 
 
-def step_ratio(runs: Runs, kind: str) -> float:
-    """Return Horovod's settled step on the slow link, divided by ours."""
-    timed = (runs[on_link(entrant, kind)] for entrant in (HOROVOD_FP16, AUTO_METHOD))
+def step_ratio(runs: Runs, kind: str, entrant: str = AUTO_METHOD) -> float:
+    """Return Horovod's settled step on the slow link, divided by that of the entrant."""
+    timed = (runs[on_link(one, kind)] for one in (HOROVOD_FP16, entrant))
     theirs, ours = (settled_step(run, choices_by_step(run)[-1]) for run in timed)
     return theirs / ours
+
+
+def limit_text(runs: Runs, kind: str, outcome: Outcome) -> str:
+    """Return the speed-up with the steps of bare MPI; empty for a kind that gossips."""
+    if on_link(BARE, kind) not in runs:
+        return ""
+    return outcome.text(outcome._replace(step_ratio=step_ratio(runs, kind, BARE)).speed_up)
 
 
 def worst_kind(outcomes: dict[str, Outcome]) -> str:
@@ -138,6 +145,7 @@ def slow_table(runs: Runs, kinds: Sequence[str]) -> str:
             f"{outcome.step_ratio:.2f}",
             f"**{outcome.text(outcome.speed_up)}**",
             outcome.text(outcome.needed.speed_up),
+            limit_text(runs, kind, outcome),
         ]
         for kind, outcome in outcomes.items()
     ]
@@ -147,7 +155,7 @@ def slow_table(runs: Runs, kinds: Sequence[str]) -> str:
         f"loss after {STEPS} steps, % more",
         "steps to Horovod's loss",
     ]
-    head += ["speed-up of a step", "speed-up", "with start and merge"]
+    head += ["speed-up of a step", "speed-up", "with start and merge", "limit"]
     kind = worst_kind(outcomes)
     worst = outcomes[kind]
     return (

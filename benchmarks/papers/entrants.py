@@ -79,6 +79,9 @@ AUTO_METHOD = '`method="auto"`'
 REPLAYED = f"{AUTO_METHOD}, replayed"
 """In ``benchmarks.kinds``, a run on a fast link with the choices of a run on the slow one."""
 
+BARE = "bare MPI"
+"""In ``benchmarks.kinds``, the floor of the 4-bit all-reduce; see ``kinds/bare.py``."""
+
 POWERSGD = {f"PowerSGD, rank {rank}": Entrant(DDP, {"rank": rank}) for rank in (2, 4, 8)}
 
 ENTRANTS = {
@@ -87,6 +90,7 @@ ENTRANTS = {
     AUTO: Entrant(OURS, {"recipe": "auto"}),
     AUTO_METHOD: Entrant(OURS, {"method": "auto"}),
     REPLAYED: Entrant(OURS, {"method": "auto"}),
+    BARE: Entrant(OURS),
     DELAYED_INT4: Entrant(OURS, {"timing": "delayed", "wire_dtype": "int4"}),
     CORRECTED: Entrant(OURS, {"recipe": "auto", "lr_correction": True}),
     CORRECTED_DELAYED_INT4: Entrant(

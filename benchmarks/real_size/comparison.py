@@ -22,6 +22,7 @@ from benchmarks.real_size.rows import (
     ALL_REDUCE,
     ALONE,
     AUTO,
+    AUTO_METHOD,
     EVERY_ROW,
     GOSSIP,
     HOROVOD,
@@ -109,16 +110,23 @@ def table(rows: Iterable[Measured], figure: str = "step") -> str:
 
 def all_reduce_table(rows: Iterable[Measured], figure: str = "step") -> str:
     """Return the same for all-reduces; a row's first one is compared with Horovod's best."""
-    entrants, lines = (ALONE, HOROVOD_32, HOROVOD, *ALL_REDUCE), []
+    entrants, lines = (ALONE, HOROVOD_32, HOROVOD, *ALL_REDUCE, AUTO_METHOD), []
     for row in rows:
         job = EVERY_ROW[row["row"]]
         seconds = {name: [block[figure] for block in row.get(name, ())] for name in entrants}
         cells = [ms(blocks) if blocks else "" for blocks in seconds.values()]
         best, own = min((seconds[name] for name in job.horovods), key=fmean), job.entrants[0]
-        ratios = [theirs / ours for theirs, ours in zip(best, seconds[own], strict=True)]
+        ratios, chosen = (_ratios(best, seconds[name]) for name in (own, AUTO_METHOD))
         busy = job.slowed * fmean(block["cpu"] / block["step"] for block in row[own])
-        lines.append([job.title, *cells, f"{own}: **{spread(ratios, 2)}**", f"{100 * busy:.0f}"])
-    return markdown(["ms a step", *entrants, "speed-up over Horovod's best", "cores, %"], lines)
+        speed_ups = f"{own}: **{ratios}**", f"{100 * busy:.0f}", f"**{chosen}**"
+        lines.append([job.title, *cells, *speed_ups])
+    last = "speed-up over Horovod's best", "cores, %", f"speed-up of {AUTO_METHOD}"
+    return markdown(["ms a step", *entrants, *last], lines)
+
+
+def _ratios(numerators: Iterable[float], denominators: Iterable[float]) -> str:
+    """Return the mean and the spread of the ratios, turn by turn."""
+    return spread([a / b for a, b in zip(numerators, denominators, strict=True)], 2)
 
 
 def drift_table(rows: Iterable[Measured], figure: str = "step") -> str:
@@ -128,8 +136,7 @@ def drift_table(rows: Iterable[Measured], figure: str = "step") -> str:
         job = EVERY_ROW[row["row"]]
         names = *job.horovods, *job.entrants
         without, with_it = ([block[figure] for block in row[name]] for name in names)
-        ratios = [longer / plain for longer, plain in zip(with_it, without, strict=True)]
-        lines.append([job.title, ms(without), ms(with_it), f"**{spread(ratios, 2)}**"])
+        lines.append([job.title, ms(without), ms(with_it), f"**{_ratios(with_it, without)}**"])
     return markdown(["ms a step", "without", "with `drift_correction`", "ratio"], lines)
 
 

@@ -12,6 +12,7 @@ DELAYED_32 = "delayed float32"
 
 HOROVOD_32 = "Horovod"
 EXACT, BITS_8, BITS_4 = "our all-reduce", "in 8 bits", "in 4 bits"
+AUTO_METHOD = '`method="auto"`'
 
 GOSSIP: dict[str, dict[str, Any]] = {
     AUTO: {"recipe": "auto"},
@@ -23,14 +24,18 @@ ALL_REDUCE: dict[str, dict[str, Any]] = {
     BITS_8: {"recipe": "accurate", "bits": 8},
     BITS_4: {"recipe": "accurate", "bits": 4},
 }
+CHOOSING: dict[str, dict[str, Any]] = {AUTO_METHOD: {"method": "auto"}}
 PLAIN: dict[str, dict[str, Any]] = {DELAYED: GOSSIP[DELAYED], DELAYED_32: {"timing": "delayed"}}
 DRIFT = {name: f"{name}, drift_correction" for name in PLAIN}
 CORRECTED = {DRIFT[name]: {**options, "drift_correction": True} for name, options in PLAIN.items()}
-OURS = GOSSIP | ALL_REDUCE | PLAIN | CORRECTED
+OURS = GOSSIP | ALL_REDUCE | CHOOSING | PLAIN | CORRECTED
 """The options of ``DistributedOptimizer``."""
 
+INSIDE_THE_NODE = {"method": "none"}
+"""Those of ``ALONE`` on nodes of several ranks, whose gradients Horovod still averages."""
+
 WARM_UP = {ALONE: 1, HOROVOD: 1, HOROVOD_32: 1, AUTO: 18, INT4: 4, DELAYED: 4}
-WARM_UP |= dict.fromkeys(ALL_REDUCE, 8) | dict.fromkeys(PLAIN | CORRECTED, 4)
+WARM_UP |= dict.fromkeys(ALL_REDUCE, 8) | dict.fromkeys(PLAIN | CORRECTED, 4) | {AUTO_METHOD: 18}
 """Steps before the first block. A job first learns its link and how far apart its nodes are, and
 checks the script in most of its first eight steps."""
 
@@ -85,14 +90,12 @@ ROWS = {
 
 def _all_reduce(name: str, gigabits: float) -> Row:
     """Return the job of a row of gossip, with the all-reduces that suit this link."""
-    row, is_fast, is_plain = ROWS[name], gigabits > 1, name == "gigabit"
-    entrant = EXACT if is_fast else BITS_4
+    row, is_fast = ROWS[name], gigabits > 1
     return row._replace(
         title=row.title.replace("1 Gbit/s", f"{gigabits} Gbit/s"),
         gigabits=gigabits,
-        entrants=(entrant, BITS_8) if is_plain or is_fast else (entrant,),
+        entrants=(EXACT, BITS_8, AUTO_METHOD) if is_fast else (BITS_4, AUTO_METHOD),
         horovods=(HOROVOD, HOROVOD_32) if is_fast else (HOROVOD,),
-        alone=is_plain,
     )
 
 

@@ -7,6 +7,7 @@ import pytest
 from benchmarks.kinds import __main__ as command
 from benchmarks.kinds import late, report
 from benchmarks.kinds.cases import (
+    FOUR_BITS,
     HOROVOD,
     HOROVOD_FP16,
     KINDS,
@@ -18,7 +19,7 @@ from benchmarks.kinds.cases import (
 from benchmarks.kinds.seconds import whole_seconds
 from benchmarks.papers import late_machines
 from benchmarks.papers.cases import read_runs
-from benchmarks.papers.entrants import AUTO_METHOD, REPLAYED
+from benchmarks.papers.entrants import AUTO_METHOD, BARE, REPLAYED
 from tools.tables import outdated
 
 TIMED = {
@@ -110,6 +111,15 @@ def test_the_interval_of_the_steps_is_that_of_the_paired_losses():
     assert "| 165 ±7 |" in report.slow_table(runs, ["fit"])  # t = 4.30, times 3 / √3
 
 
+def test_only_a_kind_that_all_reduces_in_4_bits_has_the_limit_of_bare_mpi():
+    runs, bare = made_up_runs("fit", {150: 0.52, 180: 0.48}), on_link(BARE, "fit")
+    assert not is_missing(runs, bare)
+    runs[on_link(AUTO_METHOD, "fit")]["choices"] = [["exact", 2], ["fast", 3], [FOUR_BITS, 1]]
+    assert is_missing(runs, bare)
+    runs[bare] = {"choices": [[BARE, 4]], "step_seconds": [0.2] * 4}
+    assert report.limit_text(runs, "fit", report.until_loss(runs, "fit")) == "4.55"
+
+
 def test_the_sentence_names_the_worst_kind():
     runs = made_up_runs("fit", {150: 0.5}) | made_up_runs("lstm", {150: 0.52, 180: 0.48})
     sentence = "(an LSTM, RMSprop) reaches Horovod's loss **3.64 times as soon**"
@@ -126,9 +136,9 @@ def test_four_launches_make_all_runs_and_none_is_repeated(monkeypatch, tmp_path)
     monkeypatch.setattr(command, "launch", store)
     for _ in range(2):
         command.measure_kinds([*KINDS], tmp_path / "runs.jsonl")
-    assert launches == [{HOROVOD}, {HOROVOD_FP16}, {AUTO_METHOD}, {AUTO_METHOD, REPLAYED}]
+    assert launches == [{HOROVOD}, {HOROVOD_FP16}, {AUTO_METHOD, BARE}, {AUTO_METHOD, REPLAYED}]
     command.measure_kinds(["fit"], tmp_path / "slow.jsonl", slow_only=True)
-    assert launches[4:] == [{HOROVOD}, {HOROVOD_FP16}, {AUTO_METHOD}, {REPLAYED}]
+    assert launches[4:] == [{HOROVOD}, {HOROVOD_FP16}, {AUTO_METHOD, BARE}, {REPLAYED}]
 
 
 def test_late_machines_are_compared_with_horovods_run_with_the_same_delays():

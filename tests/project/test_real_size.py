@@ -5,7 +5,16 @@ from __future__ import annotations
 import math
 
 from benchmarks.real_size import comparison
-from benchmarks.real_size.rows import ALONE, AUTO, DELAYED, DRIFT, EXACT, HOROVOD, HOROVOD_32
+from benchmarks.real_size.rows import (
+    ALONE,
+    AUTO,
+    AUTO_METHOD,
+    DELAYED,
+    DRIFT,
+    EXACT,
+    HOROVOD,
+    HOROVOD_32,
+)
 from benchmarks.real_size.shapes import NOISE, resnet_50
 from gossip_hvd.methods.drift_correction import PERIODS
 
@@ -47,9 +56,9 @@ def test_drift_correction_is_paired_with_the_same_job_without_it(monkeypatch):
 
 
 def test_an_all_reduce_is_compared_with_the_faster_horovod():
-    times = {HOROVOD: 0.5, HOROVOD_32: 0.3, EXACT: 0.4}
+    times = {HOROVOD: 0.5, HOROVOD_32: 0.3, EXACT: 0.4, AUTO_METHOD: 0.2}
     row = {name: [{"step": seconds, "cpu": 0.3}] * 2 for name, seconds in times.items()}
     last = comparison.all_reduce_table([{"row": "keras-10", **row}]).splitlines()[-1]
     assert last.startswith("| Keras, 2 hosts, 10 Gbit/s |")
     assert f"{EXACT}: **0.75" in last
-    assert last.endswith("| 75 |"), "each of two ranks has used a core for 0.3 of 0.4 s"
+    assert "| 75 | **1.50" in last, "each of two ranks has used a core for 0.3 of 0.4 s"

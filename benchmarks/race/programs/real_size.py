@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.race.turns import await_turn
-from benchmarks.real_size.rows import ALONE, EVERY_ROW, HOROVOD, OURS, WARM_UP
+from benchmarks.real_size.rows import ALONE, EVERY_ROW, HOROVOD, INSIDE_THE_NODE, OURS, WARM_UP
 
 parser = argparse.ArgumentParser(allow_abbrev=False)
 parser.add_argument("--row", choices=EVERY_ROW)
@@ -42,9 +42,9 @@ def train_torch(entrant: str, steps: int, after_step: Callable[[], object]) -> N
     optimizer: Any = torch.optim.SGD(model.parameters(), 0.1, 0.9, fused=True)
     if row.optimizer == "AdamW":
         optimizer = torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
-    if entrant != ALONE:
-        fp16 = {"compression": hvd.Compression.fp16}
-        options = fp16 if entrant == HOROVOD else OURS.get(entrant, {})
+    if entrant != ALONE or row.ranks > 1:
+        others = {HOROVOD: {"compression": hvd.Compression.fp16}, ALONE: INSIDE_THE_NODE}
+        options = (OURS | others).get(entrant, {})
         optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
     for _ in range(steps):
         optimizer.zero_grad()
