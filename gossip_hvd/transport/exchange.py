@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from functools import partial
 from itertools import repeat
 from typing import Any
@@ -224,11 +224,14 @@ class Exchange:
         """True once nothing is outstanding."""
         return not (self._handles or self._incoming.unfinished or self._outgoing.unfinished)
 
-    @property
-    def idle(self) -> bool:
-        """True while no message that has been added is under way."""
-        waiting = self._awaiting_request or self._outgoing.has_queued
-        return not waiting and all(what == "request" for what, _ in self._pending)
+    def is_idle_except(self, chunks: Container[int]) -> bool:
+        """Return whether no message is under way, except to receive the chunks of these indices."""
+        if self._awaiting_request or self._outgoing.has_queued:
+            return False
+        return all(
+            what == "request" or (what == "receive" and piece.message.chunk_index in chunks)
+            for what, piece in self._pending
+        )
 
     def poll(self) -> list[tuple[str, Message]]:
         """Move what can move; return the kind and the message of each completed transfer.

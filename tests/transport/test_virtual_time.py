@@ -12,6 +12,7 @@ from dataclasses import replace
 import pytest
 from virtual_steps import TimedJob
 
+from gossip_hvd.engine.flights.flight import Flight
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.transport import EAGER, FAR, estimator, flows, traffic
 from gossip_hvd.transport.exchange import Exchange
@@ -74,6 +75,19 @@ def test_an_all_reduce_on_a_fast_link_has_one_request_for_each_peer_and_stage(
     job = TimedJob(3, bandwidth=bandwidth, nbytes=1_200_000, compute=0.01, method="allreduce")
     replace(job, warm_up=1, steps=2, poll_interval=2e-3).step_seconds()
     assert (requests[max(requests)] == 3 * 2 * 2) == requests_once
+
+
+def test_an_all_reduce_that_has_requested_its_whole_stage_is_idle_between_gradients(monkeypatch):
+    def note_idle(flight):
+        if flight.stages[0].exchange.requests_once and flight.unadmitted:
+            idle.append(flight.idle)
+        return poll(flight)
+
+    idle, poll = [], Flight.poll
+    monkeypatch.setattr(Flight, "poll", note_idle)
+    job = TimedJob(3, bandwidth=1e9, nbytes=24_000_000, tensors=2, method="allreduce")
+    replace(job, warm_up=1, steps=1).step_seconds()
+    assert sum(idle) > len(idle) / 4
 
 
 @pytest.mark.release

@@ -322,9 +322,7 @@ class Flight:
         """Whether nothing will happen until backward makes more chunks ready."""
         waits = self._rules.starts_in_backward and self._gather is None
         waits = waits and not (self.ready and self.ready.fields)
-        return waits and all(
-            stage.exchange.idle and not stage.awaits_device for stage in self.stages
-        )
+        return waits and all(stage.idle for stage in self.stages)
 
     @property
     def poll_interval(self) -> float:

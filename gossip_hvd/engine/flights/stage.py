@@ -177,6 +177,12 @@ class StageRun:
         )
 
     @property
+    def idle(self) -> bool:
+        """Whether polls gain nothing until more chunks are admitted."""
+        not_needed_yet = self.waiting if self.exchange.requests_once else ()
+        return self.exchange.is_idle_except(not_needed_yet) and not self.awaits_device
+
+    @property
     def awaits_device(self) -> bool:
         """Whether messages wait for a GPU's work, which only ``poll`` finds complete."""
         return bool(self.fetching or (self._device and self._device.busy))
