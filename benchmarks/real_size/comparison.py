@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from statistics import fmean, median
 from typing import Any
 
-from benchmarks.curve.report import ms, spread
+from benchmarks.curve.report import ms, ratio, spread
 from benchmarks.race.contenders import TUNED, Contender
 from benchmarks.race.launch import Bench
 from benchmarks.race.saving import RESULTS, ResultFile, load
@@ -116,17 +116,12 @@ def all_reduce_table(rows: Iterable[Measured], figure: str = "step") -> str:
         seconds = {name: [block[figure] for block in row.get(name, ())] for name in entrants}
         cells = [ms(blocks) if blocks else "" for blocks in seconds.values()]
         best, own = min((seconds[name] for name in job.horovods), key=fmean), job.entrants[0]
-        ratios, chosen = (_ratios(best, seconds[name]) for name in (own, AUTO_METHOD))
+        ratios, chosen = (ratio(best, seconds[name]) for name in (own, AUTO_METHOD))
         busy = job.slowed * fmean(block["cpu"] / block["step"] for block in row[own])
         speed_ups = f"{own}: **{ratios}**", f"{100 * busy:.0f}", f"**{chosen}**"
         lines.append([job.title, *cells, *speed_ups])
     last = "speed-up over Horovod's best", "cores, %", f"speed-up of {AUTO_METHOD}"
     return markdown(["ms a step", *entrants, *last], lines)
-
-
-def _ratios(numerators: Iterable[float], denominators: Iterable[float]) -> str:
-    """Return the mean and the spread of the ratios, turn by turn."""
-    return spread([a / b for a, b in zip(numerators, denominators, strict=True)], 2)
 
 
 def drift_table(rows: Iterable[Measured], figure: str = "step") -> str:
@@ -136,7 +131,7 @@ def drift_table(rows: Iterable[Measured], figure: str = "step") -> str:
         job = EVERY_ROW[row["row"]]
         names = *job.horovods, *job.entrants
         without, with_it = ([block[figure] for block in row[name]] for name in names)
-        lines.append([job.title, ms(without), ms(with_it), f"**{_ratios(with_it, without)}**"])
+        lines.append([job.title, ms(without), ms(with_it), f"**{ratio(with_it, without)}**"])
     return markdown(["ms a step", "without", "with `drift_correction`", "ratio"], lines)
 
 

@@ -251,13 +251,13 @@ def _steps_time_the_link(model: StepModel, config: ExchangeConfig, steps: Recent
     """Whether these options all-reduce, and most of their wait would change with the link."""
     if not config.method or model.late is not None or not is_notable(steps.waited, steps.compute):
         return False
-    return 2 * _link_wait(model, config) >= steps.waited
+    link_wait = model.punctual_step(config) - _step_on_free_link(model, config)
+    return 2 * link_wait >= steps.waited
 
 
-def _link_wait(model: StepModel, config: ExchangeConfig) -> float:
-    """Return the seconds that a free link would save these options."""
-    on_free_link = model._replace(transfer=0.0, latency=0.0)
-    return model.punctual_step(config) - on_free_link.punctual_step(config)
+def _step_on_free_link(model: StepModel, config: ExchangeConfig) -> float:
+    """Return the seconds of a step if bytes take no time and no peer is late."""
+    return model._replace(transfer=0.0, latency=0.0).punctual_step(config)
 
 
 def _learn(state: LinkState, measured: Measured) -> tuple[LinkState, StepModel]:
@@ -379,9 +379,9 @@ def _reason(
         return Reason.MISPREDICTED
     if _is_return(state, config):
         return Reason.NO_LONGER_NEEDED
-    on_free_link = model._replace(transfer=0.0, latency=0.0).punctual_step(present)
+    on_free_link = _step_on_free_link(model, present)
     causes = {
-        Reason.WAITS_FOR_LINK: _link_wait(model, present),
+        Reason.WAITS_FOR_LINK: model.punctual_step(present) - on_free_link,
         Reason.WAITS_FOR_PEERS: model.late_wait(present),
     }
     if model.bits_with(config) >= model.bits_with(present):  # Fewer bits cost processor time.

@@ -61,4 +61,5 @@ def test_an_all_reduce_is_compared_with_the_faster_horovod():
     last = comparison.all_reduce_table([{"row": "keras-10", **row}]).splitlines()[-1]
     assert last.startswith("| Keras, 2 hosts, 10 Gbit/s |")
     assert f"{EXACT}: **0.75" in last
-    assert "| 75 | **1.50" in last, "each of two ranks has used a core for 0.3 of 0.4 s"
+    # Each of two ranks has used a core for 0.3 of 0.4 s.
+    assert last.endswith("| 75 | **1.50 ±0.00** |")
