@@ -13,6 +13,7 @@ import random
 import sys
 import time
 import traceback
+import uuid
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -43,8 +44,9 @@ class Rank:
         node: index of this rank's node.
     """
 
-    def __init__(self, job: Job, comm: Any, has_twin: bool = False) -> None:
+    def __init__(self, job: Job, comm: Any, folder: Path, has_twin: bool = False) -> None:
         self.job, self._comm, self.has_twin = job, comm, has_twin
+        self._folder = folder
         self.rank, self.size = comm.Get_rank(), comm.Get_size()
         self.nodes = job.nodes
         self.node = next(i for i, ranks in enumerate(self.nodes) if self.rank in ranks)
@@ -53,6 +55,15 @@ class Rank:
         """The values of all ranks in their order. This does not use the library that is tested."""
         self.settle()
         return list(self._comm.allgather(value))
+
+    def new_store_url(self) -> str:
+        """An ``init_method`` for ``torch.distributed``; all ranks must call this.
+
+        Its folder is removed only after the ranks have ended. A ``FileStore`` opens its file when
+        the last reference to its group is dropped, and aborts the process if that fails.
+        """
+        name = self.gather(uuid.uuid4().hex)[0]
+        return f"file://{self._folder}/store-{name}"
 
     def share(self, count: int) -> range:
         """The numbers below ``count`` that this rank checks, so that ranks share long checks."""
@@ -103,7 +114,7 @@ def main(folder: Path) -> None:
             faulthandler.dump_traceback_later(PATIENCE, exit=True)
             before = time.process_time()
             with limits_of(entry["marks"]):
-                failure = run(entry, comm)
+                failure = run(entry, comm, folder)
             seconds = time.process_time() - before
             verdict = {"id": entry["id"], "failure": failure, "seconds": seconds}
             log.write(json.dumps(verdict) + "\n")
@@ -135,7 +146,7 @@ def limits_of(marks: Sequence[str]) -> ExitStack:
     return patches
 
 
-def run(entry: dict[str, Any], comm: Any) -> str:
+def run(entry: dict[str, Any], comm: Any, folder: Path) -> str:
     """Run one check; returns its traceback, or "" if it passed."""
     job = Job(**entry["job"])
     test = getattr(module(entry["file"]), entry["check"])
@@ -148,7 +159,7 @@ def run(entry: dict[str, Any], comm: Any) -> str:
             importlib.import_module(ADAPTERS[job.adapter][0]).init(
                 horovod_scope=job.scope, node_size=job.node_size, sites=job.sites
             )
-        test.body(Rank(job, comm, entry["has_twin"]))
+        test.body(Rank(job, comm, folder, entry["has_twin"]))
         session.shutdown()
     except BaseException:
         return traceback.format_exc()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from tempfile import TemporaryDirectory
 
 import numpy as np
 from any_keras import keras
@@ -22,16 +21,15 @@ def test_a_process_group_changes_neither_weights_nor_metrics(me: Rank) -> None:
         return [float(loss), *values(model)]
 
     expected = trained(small())
-    with TemporaryDirectory() as mine:
-        store, limit = f"file://{me.gather(mine)[0]}/store", timedelta(seconds=20 * SLOWER)
-        dist.init_process_group("gloo", store, limit, world_size=2, rank=me.rank)
-        try:
-            new, used = small(), compiled(keras.optimizers.SGD(), small())
-            used.test_on_batch(*data(0))
-            if me.rank == 0:  # No other rank takes part.
-                new.predict_on_batch(data(0)[0])
-            found = [trained(new), trained(used)]
-        finally:
-            me.settle()
-            dist.destroy_process_group()
+    store, limit = me.new_store_url(), timedelta(seconds=20 * SLOWER)
+    dist.init_process_group("gloo", store, limit, world_size=2, rank=me.rank)
+    try:
+        new, used = small(), compiled(keras.optimizers.SGD(), small())
+        used.test_on_batch(*data(0))
+        if me.rank == 0:  # No other rank takes part.
+            new.predict_on_batch(data(0)[0])
+        found = [trained(new), trained(used)]
+    finally:
+        me.settle()
+        dist.destroy_process_group()
     np.testing.assert_array_equal(found, [expected, expected])

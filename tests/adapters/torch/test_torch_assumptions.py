@@ -132,10 +132,9 @@ def test_updates_that_an_owner_makes_for_all_are_named(me: Rank) -> None:
 def test_zero_over_torch_distributed_is_named(me: Rank) -> None:
     from torch.distributed.optim import ZeroRedundancyOptimizer
 
-    folder = hvd.broadcast_object(tempfile.mkdtemp() if me.rank == 0 else None)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("GLOO_SOCKET_IFNAME", "lo")
-        dist.init_process_group("gloo", f"file://{folder}/store", rank=me.rank, world_size=me.size)
+        dist.init_process_group("gloo", me.new_store_url(), rank=me.rank, world_size=me.size)
     try:
         with warned(me, "same gradient", 'recipe="accurate"'):
             train(
@@ -147,7 +146,6 @@ def test_zero_over_torch_distributed_is_named(me: Rank) -> None:
     finally:
         dist.destroy_process_group()
         me.settle()
-        shutil.rmtree(folder, ignore_errors=True)
 
 
 def logs(model, *_):

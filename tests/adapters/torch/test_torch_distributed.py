@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import sys
-import tempfile
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -182,12 +181,10 @@ def test_a_subgroup_works_or_is_refused_by_name(me: Rank) -> None:
 def test_a_group_of_the_program_replaces_ours_and_is_checked(me: Rank) -> None:
     init_process_group()
     with (
-        tempfile.TemporaryDirectory() as folder,
         mock.patch.dict("os.environ", GLOO_SOCKET_IFNAME="lo"),
         mock.patch("sys.excepthook"),  # PyTorch replaces it.
     ):
-        store = f"file://{me.gather(folder)[0]}/store"
-        dist.init_process_group("gloo", store, rank=me.rank, world_size=2)
+        dist.init_process_group("gloo", me.new_store_url(), rank=me.rank, world_size=2)
         init_process_group()
         assert dist.group.WORLD not in default_group._made
         dist.barrier()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import tempfile
 from typing import Any
 from unittest import mock
 
@@ -206,12 +205,10 @@ def test_several_rounds_in_every_step_are_told_once(me: Rank) -> None:
 @on_ranks([Job(2)])
 def test_ddp_around_a_gossiped_model_is_told_once(me: Rank) -> None:
     with (
-        tempfile.TemporaryDirectory() as folder,
         mock.patch.dict("os.environ", GLOO_SOCKET_IFNAME="lo"),
         mock.patch("sys.excepthook"),  # PyTorch replaces it.
     ):
-        store = f"file://{me.gather(folder)[0]}/store"
-        torch.distributed.init_process_group("gloo", store, rank=me.rank, world_size=2)
+        torch.distributed.init_process_group("gloo", me.new_store_url(), rank=me.rank, world_size=2)
         model, other = layers(), layers()
         optimizer, both = wrapped(model), nn.parallel.DistributedDataParallel(model)
         with logged() as lines:

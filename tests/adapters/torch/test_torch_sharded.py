@@ -385,9 +385,7 @@ def test_unmerged_shards_are_named_in_any_process_group(me: Rank):
         with a_folder(me) as folder, mock.patch.object(log, "warning") as warning:
             if shard is fully:
                 with mock.patch.dict("os.environ", GLOO_SOCKET_IFNAME="lo"):
-                    dist.init_process_group(
-                        "gloo", f"file://{folder}/s", rank=me.rank, world_size=4
-                    )
+                    dist.init_process_group("gloo", me.new_store_url(), rank=me.rank, world_size=4)
             run = Run(shard, reader=hvd.node(), method="local_sgd").train(1)
             hvd.save_checkpoint(f"{folder}/job", model=run.model, optimizer=run.optimizer)
             hvd.restore(f"{folder}/job", model=run.model, optimizer=run.optimizer)
@@ -437,9 +435,9 @@ def test_the_programs_own_process_group(me: Rank):
     def on(mesh):
         return lambda model: fsdp.fully_shard(model.net, mesh=mesh)
 
-    with a_folder(me) as folder, pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch:
         patch.setenv("GLOO_SOCKET_IFNAME", "lo")
-        dist.init_process_group("gloo", f"file://{folder}/store", rank=me.rank, world_size=4)
+        dist.init_process_group("gloo", me.new_store_url(), rank=me.rank, world_size=4)
         assert dist.get_process_group_ranks(hvd.node_mesh().get_group()) == me.nodes[me.node]
         meshes = dist.device_mesh.init_device_mesh("cpu", (2, 2, 1), mesh_dim_names=(*"abc",))
         compare(me, on(meshes["b"]))
