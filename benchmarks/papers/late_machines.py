@@ -61,13 +61,12 @@ def steps_table(runs: Runs) -> str:
     return markdown([*head, "speed-up"], rows)
 
 
-def _finals(runs: Runs, name: str, figure: str, delays: str = WHOLE) -> np.ndarray:
-    seeds = SEEDS if delays == WHOLE else SEEDS[:1]
-    return finals(runs, [case(name, delays, seed) for seed in seeds], figure)
+def _finals(runs: Runs, name: str, figure: str) -> np.ndarray:
+    return finals(runs, [case(name, WHOLE, seed) for seed in SEEDS], figure)
 
 
-def _speed_ups(runs: Runs, delays: str = WHOLE) -> np.ndarray:
-    return _finals(runs, "Horovod", "seconds", delays) / _finals(runs, AUTO, "seconds", delays)
+def _speed_ups(runs: Runs) -> np.ndarray:
+    return _finals(runs, "Horovod", "seconds") / _finals(runs, AUTO, "seconds")
 
 
 def whole_table(runs: Runs) -> str:
@@ -83,12 +82,6 @@ def whole_table(runs: Runs) -> str:
         for name in ("Horovod", AUTO)
     ]
     return markdown(["", "whole run, s", "speed-up", "final accuracy, %", "test loss"], rows)
-
-
-def against_horovod(runs: Runs, delays: str) -> tuple[float, float]:
-    """Return the mean speed-up of whole runs, and the points of accuracy that it costs."""
-    lost = _finals(runs, "Horovod", "accuracy", delays) - _finals(runs, AUTO, "accuracy", delays)
-    return float(_speed_ups(runs, delays).mean()), float(100 * lost.mean())
 
 
 def report(runs: Runs) -> str:

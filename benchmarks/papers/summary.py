@@ -6,8 +6,8 @@ from statistics import fmean
 
 from benchmarks.kinds import late, report
 from benchmarks.kinds.cases import KINDS, SAVED
-from benchmarks.papers import fine_tuning, late_machines, slow_link
-from benchmarks.papers.cases import Runs, read_runs
+from benchmarks.papers import fine_tuning, slow_link
+from benchmarks.papers.cases import read_runs
 from benchmarks.race.saving import load
 from benchmarks.real_size import comparison
 from tools.tables import Tables, markdown
@@ -23,20 +23,13 @@ def _accuracy(points_lost: float) -> str:
     return f"accuracy {abs(points_lost):.1f} points {'lower' if points_lost >= 0 else 'higher'}"
 
 
-def without_late_machines(papers: Runs, kinds: Runs) -> tuple[str, float, float]:
-    """Return the option, its speed-up and the points it loses; the method's, if that is stored."""
-    if late.case("none") in kinds:
-        return METHOD, *late.against_horovod(kinds, "none")
-    return RECIPE, *late_machines.against_horovod(papers, "none")
-
-
 def table() -> str:
     """Return a row for each comparison, with its option and what its testbed scales or sleeps."""
     runs, kinds = read_runs(), read_runs(SAVED)
-    rows = load(comparison.STEM)["rows"]
-    real = {row["row"]: fmean(comparison.speed_ups(row)) for row in rows}
-    with_late, lost = late_machines.against_horovod(runs, late_machines.WHOLE)
-    option, punctual, also_lost = without_late_machines(runs, kinds)
+    rows = load(comparison.ALL_REDUCE_STEM)["rows"]
+    real = {row["row"]: fmean(comparison.speed_ups_over_best(row, METHOD)) for row in rows}
+    with_late, lost = late.against_horovod(kinds, "pauses")
+    punctual, also_lost = late.against_horovod(kinds, "none")
     outcomes = {kind: report.until_loss(kinds, kind) for kind in KINDS}
     lines = [
         (
@@ -59,24 +52,24 @@ def table() -> str:
         ),
         (
             "[a step at 1 Gbit/s](#a-model-of-real-size)",
-            RECIPE,
-            real["gigabit"],
-            f"2 hosts; ResNet-50's weights; Keras: {real['keras']:.1f}",
+            METHOD,
+            real["two-1"],
+            f"2 hosts; ResNet-50's weights; Keras: {real['keras-1']:.1f}",
         ),
-        ("at 10 Gbit/s", RECIPE, real["fast"], "as above"),
+        ("at 10 Gbit/s", METHOD, real["two-10"], f"as above; Keras: {real['keras-10']:.1f}"),
         (
             "[a run with late machines](#late-machines)",
-            RECIPE,
+            METHOD,
             with_late,
             f"16 nodes; float32; fast link; {_accuracy(lost)}",
         ),
-        ("without late ones", option, punctual, f"as above; {_accuracy(also_lost)}"),
+        ("without late ones", METHOD, punctual, f"as above; {_accuracy(also_lost)}"),
     ]
     cells = (
         (what.replace("](#", f"]({RESULTS}#"), typed, f"**{ratio:.1f}**", testbed)
         for what, typed, ratio, testbed in lines
     )
-    head = ["against Horovod in fp16", "option", "speed-up", "testbed; sleep replaces computation"]
+    head = ["against Horovod's best", "option", "speed-up", "testbed; sleep replaces computation"]
     return markdown(head, cells)
 
 

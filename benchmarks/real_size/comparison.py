@@ -74,6 +74,13 @@ def speed_ups(row: Measured, figure: str = "step") -> list[float]:
     ]
 
 
+def speed_ups_over_best(row: Measured, entrant: str, figure: str = "step") -> list[float]:
+    """Return the time of Horovod's fastest variant over that of this entrant, turn by turn."""
+    variants = ([block[figure] for block in row[name]] for name in EVERY_ROW[row["row"]].horovods)
+    best = min(variants, key=fmean)
+    return [theirs / own[figure] for theirs, own in zip(best, row[entrant], strict=True)]
+
+
 def codec_seconds(width: int) -> float:
     """Return how long the two loops of the int4 codec take by themselves, for the whole model."""
     weights = sum(math.prod(shape) for block in resnet_50(width) for shape in block)
@@ -115,8 +122,9 @@ def all_reduce_table(rows: Iterable[Measured], figure: str = "step") -> str:
         job = EVERY_ROW[row["row"]]
         seconds = {name: [block[figure] for block in row.get(name, ())] for name in entrants}
         cells = [ms(blocks) if blocks else "" for blocks in seconds.values()]
-        best, own = min((seconds[name] for name in job.horovods), key=fmean), job.entrants[0]
-        ratios, chosen = (ratio(best, seconds[name]) for name in (own, AUTO_METHOD))
+        own = job.entrants[0]
+        ratios = spread(speed_ups_over_best(row, own, figure), 2)
+        chosen = spread(speed_ups_over_best(row, AUTO_METHOD, figure), 2)
         busy = job.slowed * fmean(block["cpu"] / block["step"] for block in row[own])
         speed_ups = f"{own}: **{ratios}**", f"{100 * busy:.0f}", f"**{chosen}**"
         lines.append([job.title, *cells, *speed_ups])

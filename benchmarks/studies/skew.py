@@ -25,7 +25,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "delayed int8": {"timing": "delayed", "wire_dtype": "int8"},
     "delayed int4": {"timing": "delayed", "wire_dtype": "int4"},
 }
-"""The arguments of ``DistributedOptimizer`` that README recommends, and the earlier sparse rule."""
+"""The arguments of ``DistributedOptimizer`` that are compared."""
 
 SHUFFLED, MODERATE, EXTREME, MERGED = "shuffled", "moderate", "extreme", "merged every 10 steps"
 SETTINGS = {

@@ -28,7 +28,7 @@ OPTIONS = {
     "int8": {"timing": "delayed", "wire_dtype": "int8"},
     "int4": {"timing": "delayed", "wire_dtype": "int4"},
 }
-"""What README recommends."""
+"""The options whose values are checked."""
 
 
 class Attach:

@@ -20,13 +20,12 @@ def test_the_pages_show_the_stored_runs():
     assert [name for name in command.TABLES if pages.count(f"<!-- table: {name} -->") != 1] == []
 
 
-def test_readmes_last_row_is_that_of_the_auto_method_once_its_run_is_stored():
+def test_readmes_last_row_compares_the_auto_method_with_horovods_stored_run():
     runs = read_runs()
     horovod = runs[late_machines.case("Horovod", "none")]
     ours = {"seconds": [horovod["seconds"][-1] / 2], "accuracy": horovod["accuracy"]}
-    assert summary.without_late_machines(runs, {})[0] == summary.RECIPE
-    found = summary.without_late_machines(runs, {late.case("none"): ours})
-    assert found == (summary.METHOD, 2, 0)
+    assert late.against_horovod({late.case("none"): ours}, "none") == (2, 0)
+    assert '| without late ones | `method="auto"` |' in summary.table()
 
 
 def test_each_case_has_one_run_on_a_clean_commit():
