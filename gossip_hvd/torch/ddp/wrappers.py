@@ -157,8 +157,8 @@ class ReplacedReducer(Follower):
         if hook := data.strs_map.get("comm_hook"):
             messages.warn(
                 "communication hook",
-                f"attach replaces DDP's communication hook {hook}. To send fewer bytes, use "
-                'recipe="accurate" or wire_dtype.',
+                f"attach replaces DDP's communication hook {hook}. To send fewer bytes, pass "
+                'method="auto", or wire_dtype beside a method of gossip.',
                 where="rank_0",
             )
         norms = (one for one in ddp.modules() if isinstance(one, torch.nn.SyncBatchNorm))
