@@ -272,6 +272,48 @@ def test_the_gpu_path_auto_tuning_and_a_rank_without_any_weights(me: Rank):
 @pytest.mark.extended
 @fsdp2
 @on_ranks(NODES)
+def test_the_auto_method_finds_skew_and_rare_rows_in_the_shards(me: Rank):
+    def choice(first_layer, batch):
+        model = nn.Sequential(first_layer, nn.Linear(64, 64), nn.Linear(64, 64))
+        fsdp.fully_shard(model, mesh=hvd.node_mesh())
+        hvd.broadcast_parameters(model.state_dict(), 0)
+        adam = torch.optim.AdamW(model.parameters())
+        with slow_link(1.0, 12.0) as told:
+            optimizer = hvd.DistributedOptimizer(adam, model.named_parameters(), method="auto")
+            for _ in range(33):
+                optimizer.zero_grad()
+                inputs, targets = batch()
+                (model(inputs) - targets).square().mean().backward()
+                optimizer.step()
+                me.settle()  # The samples of the checks have arrived by the next step.
+        gossips = not optimizer.gossip.method.needs.replicated
+        optimizer.gossip.close()
+        return gossips, me.gather(" ".join(told))[0]
+
+    def points(shift=0):
+        inputs = torch.randn(8, 64) + shift
+        return inputs, inputs
+
+    def tokens():
+        return torch.randint(4000, (16,)), torch.randn(16, 64)
+
+    torch.manual_seed(1 + me.node)
+    shift = torch.randn(64)
+    torch.manual_seed(100 + me.rank)
+    with mock.patch("gossip_hvd.engine.autotune.link_tuner.FEW_BYTES", 0):
+        gossips, _ = choice(nn.Linear(64, 64), points)
+        assert gossips
+        gossips, told = choice(nn.Linear(64, 64), partial(points, shift))
+        assert not gossips
+        assert "the nodes' data differ" in told
+        gossips, told = choice(nn.Embedding(4000, 64), tokens)
+        assert not gossips
+        assert "of the 2000 rows of '0.weight[:2000]'" in told
+
+
+@pytest.mark.extended
+@fsdp2
+@on_ranks(NODES)
 def test_averages_broadcasts_and_distances(me: Rank):
     def frozen(model):
         model.net.blocks[0].requires_grad_(False)

@@ -68,11 +68,13 @@ class CheckedSteps(Observer):
         return Sample([*named], weight_rows([*named.values()])) if named else None
 
     def _tables(self) -> list[TableGradient]:
-        tables = [
-            (name, p.shape, p.grad)
-            for p, name in self._parameters.names.items()
-            if p.grad is not None and _is_real(p) and is_table(p.shape)
-        ]
+        """Return the gradients of all tables; of a sharded one, rank 0 has the first rows."""
+        tables = []
+        for parameter, name in self._parameters.names.items():
+            shard = local(parameter)
+            if parameter.grad is not None and _is_real(shard) and is_table(parameter.shape):
+                label = name if len(shard) == len(parameter) else f"{name}[:{len(shard)}]"
+                tables.append((label, shard.shape, local(parameter.grad)))
         used = used_rows([gradient for _, _, gradient in tables])
         return [
             TableGradient(name, shape, *rows, gradient.is_sparse)
