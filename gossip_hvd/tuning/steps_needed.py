@@ -43,8 +43,8 @@ GOSSIP_STEPS = {
         delayed={1: 1.0, 4: 1.29, 8: 1.61, 16: 2.17, 32: 3.26, 64: 5.59},
     ),
     OptimizerKind.CORRECTED: GossipSteps(
-        undelayed={2: 1.0, 4: 1.03, 8: 1.09, 16: 1.26, 32: 2.28, 64: 4.83},
-        delayed={2: 1.0, 4: 1.05, 8: 1.15, 16: 1.40, 32: 2.75, 64: 5.76},
+        undelayed={2: 1.0, 4: 1.03, 8: 1.09, 16: 1.26, 32: 2.25, 64: 4.78},
+        delayed={2: 1.0, 4: 1.05, 8: 1.14, 16: 1.40, 32: 2.60, 64: 5.74},
     ),
 }
 """The means over the tasks and learning rates of the ``correction_*`` studies. Two nodes were not
