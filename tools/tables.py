@@ -55,7 +55,11 @@ BANDS = {
         "the exact all-reduce",
         "Horovod or DDP, unless machines are late",
     ),
-    "accurate": Band(1.5, "the exact all-reduce, or the all-reduce in 7 bits", "nothing"),
+    "accurate": Band(
+        1.5,
+        "the exact all-reduce, or the all-reduce in 7 bits",
+        '`recipe="accurate"`, for a large model',
+    ),
     "int4": Band(3, "the all-reduce in 7 or 4 bits", 'gossip with `recipe="auto"`, by a little'),
     "sparse": Band(
         math.inf,
