@@ -140,7 +140,8 @@ def test_plan_counts_the_steps_of_the_optimizer_that_it_is_given(capsys, monkeyp
         (0.6, "--equal-gradients", "accurate"),
         (4.0, "--nodes 64", "accurate-4"),
         (50.0, "--nodes 16", "sparse"),
-        (0.1, "--nodes 64 --late 0.05,1s", "decentralized"),
+        (0.1, "--nodes 64 --late 0.05,1s", "allreduce"),  # Gossip needs twice the steps there.
+        (0.1, "--nodes 32 --late 0.05,5s", "decentralized"),
     ],
 )
 def test_plan_recommends_the_row_of_the_situation(

@@ -250,11 +250,17 @@ def test_every_method_continues_on_the_remaining_nodes(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["crossover", "allreduce", "rounded_allreduce"])
 def test_nodes_may_be_lost_during_backward(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    read, chunks = losses_training.Backward.read, []
-    monkeypatch.setattr(losses_training.Backward, "read", lambda *all: chunks.append(read(*all)))
+    reader = "read" if name == "crossover" else "gradients"  # An all-reduce reads them in place.
+    read, chunks = getattr(losses_training.Backward, reader), []
+
+    def record(source, wanted, *more):
+        chunks.append(wanted)
+        return read(source, wanted, *more)
+
+    monkeypatch.setattr(losses_training.Backward, reader, record)
     for seed in range(repeats(12)):
         losses_training.run(name, "backward", seed)
-    assert chunks
+    assert any(chunks)
 
 
 def test_the_check_fails_without_the_exact_means(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 import warnings
+from contextlib import nullcontext
 from unittest import mock
 
 import numpy as np
@@ -30,7 +31,6 @@ from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.adapter.checks.overlap import SURPLUS
-from gossip_hvd.adapter.variables.front import training_of
 from gossip_hvd.tensorflow.keras.nesting import variables_of
 
 SIBLINGS = Job(3, "node", 2)
@@ -75,7 +75,8 @@ class Gate:
             seen.append(gossip.bytes_sent >= enough)
 
         self.action = wait
-        step()
+        with hooks_wait_for_averages() if backend() == "torch" else nullcontext():
+            step()
         self.action = lambda: None
         assert seen == [True]
 
@@ -103,17 +104,23 @@ def check_against_blocking(me: Rank, make, tolerance=1e-6, **options):
     blocking = train(me, make(), timing="blocking", **options)
     assert_nodes_agree(me, model)
     np.testing.assert_allclose(values(model), values(blocking), rtol=0, atol=tolerance)
-    if backend() == "torch":  # Only a hook sees that the node has averaged a bucket.
-        model.trainable_weights[2].value.register_hook(lambda _: wait_for_averages(model))
     gate.assert_sends_early(model.optimizer.gossip, lambda: model.train_on_batch(*data(me.rank)))
     return model
 
 
-def wait_for_averages(model) -> None:
-    """Horovod finishes all operations of a cycle before it begins the next one."""
-    training = training_of(model.optimizer.gossip)
-    for _ in range(2):
-        training.framework.average_number(0.0, training.how)
+def hooks_wait_for_averages():
+    """Only a hook sends an averaged bucket, and a peer may request several as one message.
+
+    So no bucket may be left when the gate holds up backward.
+    """
+    from gossip_hvd.torch.keras_backend.average import PendingAverage
+
+    def wait(average, is_done=PendingAverage.is_done):
+        while not is_done(average):
+            time.sleep(0.001)
+        return True
+
+    return mock.patch.object(PendingAverage, "is_done", wait)
 
 
 def momentum(**more):
@@ -318,5 +325,4 @@ def test_gradients_of_autograd_grad_overlap_as_keras_takes_them_under_jit_compil
     for one in [model] * 4 + [blocking] * 4:
         step(one)
     np.testing.assert_allclose(values(model), values(blocking), rtol=0, atol=1e-6)
-    model.weights[2].value.register_hook(lambda _: wait_for_averages(model))
     gate.assert_sends_early(model.optimizer.gossip, lambda: step(model))
