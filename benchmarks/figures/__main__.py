@@ -18,7 +18,7 @@ import time
 from benchmarks.figures.parts import PARTS
 from benchmarks.figures.tables import TABLES
 from benchmarks.headline import report as headline
-from benchmarks.kinds import __main__ as kinds
+from benchmarks.kinds import report as kinds
 from benchmarks.papers import __main__ as papers
 from benchmarks.race.saving import ROOT, about
 from benchmarks.testbed import exit_on_sigterm, refusal

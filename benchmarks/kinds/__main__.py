@@ -2,7 +2,6 @@
 
     python -m benchmarks.kinds                       # needs two idle cores
     python -m benchmarks.kinds --kinds clicks lstm   # some of the kinds
-    python -m benchmarks.kinds --late none pauses    # instead, 16 nodes with these delays
     python -m benchmarks.kinds --save                # on a clean commit; rewrites the pages
 
 Each run is stored when it ends, and a stored run is not repeated.
@@ -14,7 +13,7 @@ import argparse
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks.kinds import late, report
+from benchmarks.kinds import report
 from benchmarks.kinds.cases import KINDS, SAVED, cases, is_missing
 from benchmarks.papers import summary
 from benchmarks.papers.cases import Case, read_runs
@@ -23,8 +22,6 @@ from benchmarks.papers.launch import launch, prepare_runs
 from benchmarks.race.saving import ROOT
 from benchmarks.testbed import exit_on_sigterm
 from tools.tables import Tables, outdated
-
-TABLES: Tables = report.TABLES | late.TABLES
 
 LAUNCHES = (False, False), (False, True), (True, True), (True, False)
 """Whether a launch is ours, and whether it is timed. The last needs the runs of the others."""
@@ -51,13 +48,6 @@ def measure_kinds(kinds: Sequence[str], file: Path, *, slow_only: bool = False) 
             launch(missing, file, benchmark="kinds", package="kinds")
 
 
-def measure_late(patterns: Sequence[str], file: Path) -> None:
-    """Make the runs with these patterns of delays that the file lacks."""
-    runs = read_runs(file)
-    if missing := [case for case in map(late.case, dict.fromkeys(patterns)) if case not in runs]:
-        launch(missing, file, benchmark="kinds")
-
-
 def write_pages() -> None:
     """Rewrite the tables whose runs are all saved."""
     runs = read_runs(SAVED)
@@ -69,8 +59,6 @@ def write_pages() -> None:
         tables["kinds_slow"] = report.TABLES["kinds_slow"]
     if tables:  # README's table has the worst kind.
         tables |= summary.TABLES
-    if all(late.case(delays) in runs for delays in late.DELAYS):
-        tables |= late.TABLES
     for page, text in outdated(tables).items():
         page.write_text(text, encoding="utf-8")
 
@@ -82,9 +70,7 @@ def options() -> argparse.ArgumentParser:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    what = parser.add_mutually_exclusive_group()
-    what.add_argument("--kinds", nargs="+", choices=KINDS, default=[*KINDS])
-    what.add_argument("--late", nargs="+", choices=late.DELAYS)
+    parser.add_argument("--kinds", nargs="+", choices=KINDS, default=[*KINDS])
     parser.add_argument("--slow-only", action="store_true", help="leave out the fast link's table")
     where = parser.add_mutually_exclusive_group()
     where.add_argument("--runs", type=Path, default=ROOT / "build" / "kinds.jsonl", help="a file")
@@ -96,14 +82,10 @@ def main() -> None:
     """Measure and print the tables."""
     given = options().parse_args()
     file = prepare_runs("kinds", given.runs, SAVED if given.save else None)
-    if given.late:
-        measure_late(given.late, file)
-        print(late.table(read_runs(file), given.late))
-    else:
-        measure_kinds(given.kinds, file, slow_only=given.slow_only)
-        if not given.slow_only:
-            print(report.fast_table(read_runs(file), given.kinds))
-        print(report.slow_table(read_runs(file), given.kinds))
+    measure_kinds(given.kinds, file, slow_only=given.slow_only)
+    if not given.slow_only:
+        print(report.fast_table(read_runs(file), given.kinds))
+    print(report.slow_table(read_runs(file), given.kinds))
     print(f"The runs are in {file}; delete its lines to measure again.")
     if given.save:
         write_pages()

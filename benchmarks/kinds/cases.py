@@ -40,8 +40,8 @@ KINDS = {
     "batch_norm": Kind("batch norm, Adam", 55_066),
     "lstm": Kind("an LSTM, RMSprop", 50_752),
     "momentum": Kind("images, SGD with momentum", 57_322),
-    "own_files": Kind("own files, Adam", 57_322),
-    "sorted_files": Kind("sorted files, Adam", 57_322),
+    "own_files": Kind("half-sorted data, Adam", 57_322),
+    "sorted_files": Kind("sorted data, Adam", 57_322),
 }
 
 

@@ -7,6 +7,8 @@ from collections.abc import Iterable, Sequence
 from statistics import fmean
 from typing import NamedTuple
 
+import numpy as np
+
 from benchmarks.kinds.cases import (
     HOROVOD,
     HOROVOD_FP16,
@@ -114,6 +116,22 @@ def fast_table(runs: Runs, kinds: Sequence[str]) -> str:
     return markdown(["fast link", "Horovod's test loss", "ours, % more", "ends with"], rows)
 
 
+def fast_sentence(runs: Runs) -> str:
+    """Return the choices on the fast link, and the kind whose loss is highest against Horovod's."""
+
+    def loss_ratio(kind: str) -> float:
+        ours, theirs = (finals(runs, by_seed(one, kind), "loss") for one in (AUTO_METHOD, HOROVOD))
+        return float(np.nan_to_num(ours.mean() / theirs.mean(), nan=math.inf))
+
+    worst = max(KINDS, key=loss_ratio)
+    gap = loss_gap(runs, AUTO_METHOD, worst)
+    choices = last_choices(runs, (case for kind in KINDS for case in by_seed(AUTO_METHOD, kind)))
+    return (
+        f"On a fast link all runs end with {choices}. The loss of the worst kind "
+        f"({KINDS[worst].title}) differs from Horovod's by {gap} %.\n"
+    )
+
+
 def step_ratio(runs: Runs, kind: str, entrant: str = AUTO_METHOD) -> float:
     """Return Horovod's settled step on the slow link, divided by that of the entrant."""
     timed = (runs[on_link(one, kind)] for one in (HOROVOD_FP16, entrant))
@@ -165,6 +183,6 @@ def slow_table(runs: Runs, kinds: Sequence[str]) -> str:
 
 
 TABLES: Tables = {
-    "kinds_fast": lambda: fast_table(read_runs(SAVED), [*KINDS]),
+    "kinds_fast": lambda: fast_sentence(read_runs(SAVED)),
     "kinds_slow": lambda: slow_table(read_runs(SAVED), [*KINDS]),
 }

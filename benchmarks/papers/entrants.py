@@ -73,8 +73,7 @@ METHODS = {
 """The methods of the papers, and Horovod with equal bits."""
 
 AUTO, DELAYED_INT4 = '`recipe="auto"`', '`timing="delayed", wire_dtype="int4"`'
-CORRECTED = '`recipe="auto", lr_correction=True`'
-CORRECTED_DELAYED_INT4 = '`timing="delayed", wire_dtype="int4", lr_correction=True`'
+CORRECTED_DELAYED_INT4 = f"{DELAYED_INT4}, both corrections"
 AUTO_METHOD = '`method="auto"`'
 REPLAYED = f"{AUTO_METHOD}, replayed"
 """In ``benchmarks.kinds``, a run on a fast link with the choices of a run on the slow one."""
@@ -92,11 +91,16 @@ ENTRANTS = {
     REPLAYED: Entrant(OURS, {"method": "auto"}),
     BARE: Entrant(OURS),
     DELAYED_INT4: Entrant(OURS, {"timing": "delayed", "wire_dtype": "int4"}),
-    CORRECTED: Entrant(OURS, {"recipe": "auto", "lr_correction": True}),
     CORRECTED_DELAYED_INT4: Entrant(
-        OURS, {"timing": "delayed", "wire_dtype": "int4", "lr_correction": True}
+        OURS,
+        {
+            "timing": "delayed",
+            "wire_dtype": "int4",
+            "lr_correction": True,
+            "drift_correction": True,
+        },
     ),
-    f"Keras: {CORRECTED}": Entrant(OURS_KERAS, {"recipe": "auto", "lr_correction": True}),
+    f"Keras: {AUTO_METHOD}": Entrant(OURS_KERAS, {"method": "auto"}),
     "Keras: Horovod": Entrant(HOROVOD_KERAS),
     "Keras: Horovod, fp16": Entrant(HOROVOD_KERAS, {"compression": "fp16"}),
     f"Keras: {AUTO}": Entrant(OURS_KERAS, {"recipe": "auto"}),

@@ -1,4 +1,4 @@
-"""``recipe="auto"`` with ``lr_correction`` against Horovod in fp16, fine-tuning BERT by AdamW.
+"""``method="auto"`` against Horovod in fp16, fine-tuning BERT by AdamW.
 
 The testbed has the proportions of ``slow_link``. Both libraries have the same hyperparameters, and
 the figure is the time until the test loss is that of Horovod's last step.
@@ -7,7 +7,7 @@ the figure is the time until the test loss is that of Horovod's last step.
 from __future__ import annotations
 
 from benchmarks.papers.cases import Case, Runs, finals, read_runs, spread
-from benchmarks.papers.entrants import BERT_BYTES, CORRECTED, CORRECTED_DELAYED_INT4
+from benchmarks.papers.entrants import AUTO_METHOD, BERT_BYTES, CORRECTED_DELAYED_INT4
 from benchmarks.papers.slow_link import BASELINE, SLEEP, TRANSFER_OVER_COMPUTE
 from benchmarks.papers.time_to_loss import TimeToLoss, time_to_loss
 from tools.tables import Tables, markdown
@@ -28,12 +28,12 @@ def by_seed(name: str, steps: int) -> list[Case]:
     """Return a run for each seed. Only the first has a link and sleep, and Keras has no other."""
     timed = Case(name, SEEDS[0], steps, MEGABITS, sleep=SLEEP, task="bert")
     # Without a link "auto" would choose nothing, so those runs have its choice on the slow one.
-    untimed = {BASELINE: BASELINE, CORRECTED: CORRECTED_DELAYED_INT4}.get(name)
+    untimed = {BASELINE: BASELINE, AUTO_METHOD: CORRECTED_DELAYED_INT4}.get(name)
     return [timed, *(Case(untimed, seed, steps, task="bert") for seed in SEEDS[1:] if untimed)]
 
 
 def _rows(framework: str) -> list[tuple[str, int]]:
-    return [(framework + BASELINE, STEPS), *((framework + CORRECTED, one) for one in LENGTHS)]
+    return [(framework + BASELINE, STEPS), *((framework + AUTO_METHOD, one) for one in LENGTHS)]
 
 
 def cases() -> list[Case]:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from statistics import fmean
 
-from benchmarks.kinds import late, report
+from benchmarks.kinds import report
 from benchmarks.kinds.cases import KINDS, SAVED
 from benchmarks.papers import fine_tuning, slow_link
 from benchmarks.papers.cases import read_runs
+from benchmarks.papers.late_machines import PUNCTUAL, STALLING
 from benchmarks.race.saving import load
 from benchmarks.real_size import comparison
 from tools.tables import Tables, markdown
@@ -28,8 +29,6 @@ def table() -> str:
     runs, kinds = read_runs(), read_runs(SAVED)
     rows = load(comparison.ALL_REDUCE_STEM)["rows"]
     real = {row["row"]: fmean(comparison.speed_ups_over_best(row, METHOD)) for row in rows}
-    with_late, lost = late.against_horovod(kinds, "pauses")
-    punctual, also_lost = late.against_horovod(kinds, "none")
     outcomes = {kind: report.until_loss(kinds, kind) for kind in KINDS}
     lines = [
         (
@@ -40,7 +39,7 @@ def table() -> str:
         ),
         (
             "[the same, AdamW](#fine-tuning-with-adamw)",
-            f"{RECIPE}, `lr_correction`",
+            METHOD,
             fine_tuning.until_loss(runs).speed_up,
             "as above; tiny BERT",
         ),
@@ -56,20 +55,30 @@ def table() -> str:
             real["two-1"],
             f"2 hosts; ResNet-50's weights; Keras: {real['keras-1']:.1f}",
         ),
-        ("at 10 Gbit/s", METHOD, real["two-10"], f"as above; Keras: {real['keras-10']:.1f}"),
+        (
+            "at 10 Gbit/s",
+            METHOD,
+            real["two-10"],
+            f"as above; Horovod's best; Keras: {real['keras-10']:.1f}",
+        ),
         (
             "[a run with late machines](#late-machines)",
             METHOD,
-            with_late,
-            f"16 nodes; float32; fast link; {_accuracy(lost)}",
+            fmean(STALLING.speed_ups(runs)),
+            f"16 nodes; float32; fast link; {_accuracy(fmean(STALLING.points_lost(runs)))}",
         ),
-        ("without late ones", METHOD, punctual, f"as above; {_accuracy(also_lost)}"),
+        (
+            "without late ones",
+            METHOD,
+            fmean(PUNCTUAL.speed_ups(runs)),
+            f"as above; {_accuracy(fmean(PUNCTUAL.points_lost(runs)))}",
+        ),
     ]
     cells = (
         (what.replace("](#", f"]({RESULTS}#"), typed, f"**{ratio:.1f}**", testbed)
         for what, typed, ratio, testbed in lines
     )
-    head = ["against Horovod's best", "option", "speed-up", "testbed; sleep replaces computation"]
+    head = ["against Horovod in fp16", "option", "speed-up", "testbed; sleep replaces computation"]
     return markdown(head, cells)
 
 

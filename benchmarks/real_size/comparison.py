@@ -7,16 +7,14 @@ of steps under ``recipe="auto"`` is paired with one of Horovod.
 from __future__ import annotations
 
 import json
-import math
-import time
 from collections.abc import Iterable
-from statistics import fmean, median
+from statistics import fmean
 from typing import Any
 
 from benchmarks.curve.report import ms, ratio, spread
 from benchmarks.race.contenders import TUNED, Contender
 from benchmarks.race.launch import Bench
-from benchmarks.race.saving import RESULTS, ResultFile, load
+from benchmarks.race.saving import ResultFile, load
 from benchmarks.race.turns import in_turns
 from benchmarks.real_size.rows import (
     ALL_REDUCE,
@@ -27,13 +25,10 @@ from benchmarks.real_size.rows import (
     GOSSIP,
     HOROVOD,
     HOROVOD_32,
-    INT4,
     ROWS,
     SLEEP,
 )
-from benchmarks.real_size.shapes import resnet_50
 from gossip_hvd.buffer import compiled
-from gossip_hvd.engine.autotune.codec_timer import seconds_per_value
 from tools.tables import Tables, markdown
 
 REPEATS, STEM = 3, "real-size"
@@ -81,27 +76,10 @@ def speed_ups_over_best(row: Measured, entrant: str, figure: str = "step") -> li
     return [theirs / own[figure] for theirs, own in zip(best, row[entrant], strict=True)]
 
 
-def codec_seconds(width: int) -> float:
-    """Return how long the two loops of the int4 codec take by themselves, for the whole model."""
-    weights = sum(math.prod(shape) for block in resnet_50(width) for shape in block)
-    return weights * median(seconds_per_value(time.perf_counter).quantizing for _ in range(9))
-
-
 def saved_table() -> str:
-    """Return the table for Results, and what int4 adds where the link is no bottleneck."""
-    saved = load(STEM)
-    fast = next(row for row in saved["rows"] if row["row"] == "fast")
-    int4, alone = (fmean(block["step"] for block in fast[name]) for name in (INT4, ALONE))
-    further = "".join(
-        f"\n{text_of(load(stem)['rows'])}"
-        for stem, text_of in FURTHER_TABLES.items()
-        if (RESULTS / f"{stem}.json").exists()
-    )
-    return (
-        f"{table(saved['rows'])}\nAt 10 Gbit/s int4 adds {1e3 * (int4 - alone):.0f} ms to a step, "
-        f"which is {(int4 - alone) / saved['codec']:.1f} times the {1e3 * saved['codec']:.0f} ms "
-        f"that the codec's two loops take by themselves.\n{further}"
-    )
+    """Return the tables for Results."""
+    tables = {STEM: table, **FURTHER_TABLES}
+    return "\n".join(text_of(load(stem)["rows"]) for stem, text_of in tables.items())
 
 
 def table(rows: Iterable[Measured], figure: str = "step") -> str:
@@ -144,7 +122,7 @@ def drift_table(rows: Iterable[Measured], figure: str = "step") -> str:
 
 
 FURTHER_TABLES = {ALL_REDUCE_STEM: all_reduce_table, DRIFT_STEM: drift_table}
-"""By the file of their rows; Results shows those that have been measured."""
+"""By the file of their rows."""
 
 
 def run_further(stem: str, *, save: bool, names: Iterable[str], repeats: int, width: int) -> str:
@@ -161,7 +139,7 @@ def run(*, save: bool, names: Iterable[str] = ROWS, repeats: int = REPEATS, widt
     file = ResultFile("real_size", STEM)
     rows = [measure(name, repeats, width) for name in names]
     if save:
-        file.write({"rows": rows, "codec": codec_seconds(width)})
+        file.write({"rows": rows})
     return f"{table(rows)}\nIn processor time:\n{table(rows, 'cpu')}"
 
 

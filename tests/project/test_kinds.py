@@ -5,19 +5,20 @@ import json
 import pytest
 
 from benchmarks.kinds import __main__ as command
-from benchmarks.kinds import late, report
+from benchmarks.kinds import report
 from benchmarks.kinds.cases import (
     FOUR_BITS,
     HOROVOD,
     HOROVOD_FP16,
     KINDS,
+    SAVED,
     SLEEP,
+    by_seed,
     cases,
     is_missing,
     on_link,
 )
 from benchmarks.kinds.seconds import whole_seconds
-from benchmarks.papers import late_machines
 from benchmarks.papers.cases import read_runs
 from benchmarks.papers.entrants import AUTO_METHOD, BARE, REPLAYED
 from tools.tables import outdated
@@ -50,7 +51,7 @@ def made_up_runs(kind, replayed_losses):
 
 @pytest.mark.prose
 def test_the_pages_show_the_stored_runs():
-    assert not outdated(command.TABLES), "run: make results ARGS=--only"
+    assert not outdated(report.TABLES), "run: make results ARGS=--only"
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -141,7 +142,9 @@ def test_four_launches_make_all_runs_and_none_is_repeated(monkeypatch, tmp_path)
     assert launches[4:] == [{HOROVOD}, {HOROVOD_FP16}, {AUTO_METHOD, BARE}, {REPLAYED}]
 
 
-def test_late_machines_are_compared_with_horovods_run_with_the_same_delays():
-    theirs = read_runs()[late_machines.case(HOROVOD, "pauses")]
-    ours = {"seconds": [theirs["seconds"][-1] / 2], "accuracy": [theirs["accuracy"][-1] - 0.01]}
-    assert "| 2.00 | 1.00 |" in late.table({late.case("pauses"): ours}, ["pauses"])
+@pytest.mark.parametrize("loss", [9.0, float("nan")])
+def test_the_sentence_on_the_fast_link_names_the_worst_kind(loss):
+    runs = read_runs(SAVED)
+    for case in by_seed(AUTO_METHOD, "lstm"):
+        runs[case] = runs[case] | {"loss": loss}
+    assert "worst kind (an LSTM, RMSprop)" in report.fast_sentence(runs)

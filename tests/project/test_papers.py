@@ -4,9 +4,8 @@ import json
 
 import pytest
 
-from benchmarks.kinds import late
 from benchmarks.papers import __main__ as command
-from benchmarks.papers import late_machines, launch, slow_link, summary
+from benchmarks.papers import late_machines, launch, slow_link
 from benchmarks.papers.cases import Case, read_runs, times_of
 from benchmarks.papers.entrants import AUTO, DELAYED_INT4, MODEL_BYTES
 from benchmarks.race.saving import ROOT
@@ -20,12 +19,12 @@ def test_the_pages_show_the_stored_runs():
     assert [name for name in command.TABLES if pages.count(f"<!-- table: {name} -->") != 1] == []
 
 
-def test_readmes_last_row_compares_the_auto_method_with_horovods_stored_run():
-    runs = read_runs()
-    horovod = runs[late_machines.case("Horovod", "none")]
-    ours = {"seconds": [horovod["seconds"][-1] / 2], "accuracy": horovod["accuracy"]}
-    assert late.against_horovod({late.case("none"): ours}, "none") == (2, 0)
-    assert '| without late ones | `method="auto"` |' in summary.table()
+def test_late_machines_are_compared_with_horovods_run_with_the_same_delays():
+    runs, row = read_runs(), late_machines.STALLING
+    for theirs, ours in zip(row.cases("Horovod"), row.cases(row.entrant), strict=True):
+        seconds, accuracy = (runs[theirs][name][-1] for name in ("seconds", "accuracy"))
+        runs[ours] = {"seconds": [seconds / 2], "accuracy": [accuracy - 0.01]}
+    assert "| stalls | **2.00 ±0.00** | 1.00 ±0.00 |" in late_machines.report(runs)
 
 
 def test_each_case_has_one_run_on_a_clean_commit():
