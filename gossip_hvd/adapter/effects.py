@@ -176,7 +176,7 @@ def of_horovod(
         what = "the gossip rounds" if halved else "what is sent between nodes"
         advice = _width_of_means(method)
         if needs.gossiped:
-            advice = "wire_dtype does, and recipe='auto' chooses it by the link"
+            advice = "wire_dtype does, and method='auto' chooses the bits by the link"
         yield f"compression {given.compression} does not shrink {what} with {name}: {advice}."
     for argument in given.ignored:
         yield f"{argument} has no effect: gradients are averaged on the device that has them."

@@ -201,7 +201,7 @@ def test_the_manuals_bands_say_what_auto_chooses(
     ("nodes", "transfer", "equal_gradients", "typed", "about"),
     [
         (4, 0.1, False, "method='auto'", "should choose method='allreduce'."),
-        (4, 3.0, False, "method='auto'", "wire_dtype='int4', or a slower all-reduce"),
+        (4, 3.0, False, "method='auto'", "wire_dtype='int4' if it gossips. It keeps"),
         (64, 4.0, False, "method='auto'", "should choose recipe='accurate', bits=4."),
         (4, 50.0, False, "recipe='sparse'", "with method='auto', if it gossips"),
         (4, 3.0, True, "recipe='accurate', bits=4", ""),

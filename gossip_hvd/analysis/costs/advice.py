@@ -82,8 +82,8 @@ class Advice:
             return ""
         if self.row is self.auto:
             return (
-                f"method='auto' should choose {self.arguments}, or a slower all-reduce if gossip "
-                "is unsafe for your job or gains little."
+                f"method='auto' should choose {self.arguments} if it gossips. It keeps a slower "
+                "all-reduce if gossip gains little or is unsafe for your job."
             )
         step = next(step for row, step in self.rows if row is self.auto)
         return (

@@ -191,7 +191,7 @@ def test_fp16_halves_the_bytes_or_is_named_once(name: str) -> None:
         return
     assert named("compression", said) == (not 0 < 2 * half == whole)
     gossips = outcome(name, wire_dtype="bfloat16") != outcome(name)
-    assert any("wire_dtype does" in sentence for sentence in said) == gossips
+    assert any("wire_dtype does, and method='auto'" in sentence for sentence in said) == gossips
 
 
 @pytest.mark.parametrize("dtype", ["float64", "float32", "bfloat16"])
