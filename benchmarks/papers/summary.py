@@ -32,22 +32,22 @@ def table() -> str:
     outcomes = {kind: report.until_loss(kinds, kind) for kind in KINDS}
     lines = [
         (
-            "[time to equal loss, SGD](#one-option-against-horovod-in-fp16)",
-            RECIPE,
-            slow_link.until_loss(runs).speed_up,
-            "8 hosts; tiny ResNet; link scaled to ResNet-50 on gigabit",
-        ),
-        (
-            "[the same, AdamW](#fine-tuning-with-adamw)",
+            "[time to equal loss, AdamW](#fine-tuning-with-adamw)",
             METHOD,
             fine_tuning.until_loss(runs).speed_up,
-            "as above; tiny BERT",
+            "8 hosts; tiny BERT; link scaled to ResNet-50 on gigabit",
         ),
         (
             "[the worst of nine kinds of job](#nine-kinds-of-job)",
             METHOD,
             outcomes[report.worst_kind(outcomes)].speed_up,
-            "as above; tiny models",
+            "as above; tiny models; without start and merge",
+        ),
+        (
+            "[Crossover-SGD, by name](#one-option-against-horovod-in-fp16)",
+            RECIPE,
+            slow_link.until_loss(runs).speed_up,
+            "as above; tiny ResNet, SGD",
         ),
         (
             "[a step at 1 Gbit/s](#a-model-of-real-size)",
@@ -59,7 +59,7 @@ def table() -> str:
             "at 10 Gbit/s",
             METHOD,
             real["two-10"],
-            f"as above; Horovod's best; Keras: {real['keras-10']:.1f}",
+            f"as above; against Horovod's best; Keras: {real['keras-10']:.1f}",
         ),
         (
             "[a run with late machines](#late-machines)",
