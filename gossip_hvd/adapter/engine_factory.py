@@ -30,7 +30,7 @@ from gossip_hvd.terminal.screen import report_transfer_once
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.recorder import Recorder
-from gossip_hvd.tuning.config import ExchangeConfig
+from gossip_hvd.tuning.config import ExchangeConfig, HostLibrary
 from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 _tuners = JobTuners()
@@ -43,10 +43,12 @@ class GossipSupport(NamedTuple):
         why_no_merge: returns why the optimizer's state has no mean over nodes; empty if it has.
             It must not keep the adapter alive.
         overlaps: whether gossip could send during backward.
+        host: the library that can average over all ranks; None if none can. Equal on all ranks.
     """
 
     why_no_merge: Callable[[], str]
     overlaps: bool
+    host: HostLibrary | None = None
 
 
 class EngineFactory:

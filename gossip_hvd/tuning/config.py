@@ -7,12 +7,28 @@ from typing import NamedTuple
 
 from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.methods.plan import BACKWARD, BLOCKING, DELAYED, WEIGHTS, of_method
 from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.tuning.choices import CHOICES, ONE_SEGMENT
 
 ALL_REDUCES = {row.name: row for row in CHOICES if row.method.needs.replicated}
 """The rows of the table of choices that average gradients, by name; the exact one is first."""
+
+HOST, HOST_FP16 = "host", "host-fp16"
+HOST_ALL_REDUCES = {HOST: HostAllReduce(), HOST_FP16: HostAllReduce(fp16=True)}
+
+
+class HostLibrary(NamedTuple):
+    """The library with which the unchanged script would average its gradients.
+
+    Attributes:
+        name: as the job prints it: ``"Horovod"`` or ``"torch.distributed"``.
+        offers_fp16: whether it can send fewer bytes in fp16 than with the script's arguments.
+    """
+
+    name: str
+    offers_fp16: bool = True
 
 
 class ExchangeConfig(NamedTuple):
@@ -33,6 +49,8 @@ class ExchangeConfig(NamedTuple):
     @property
     def all_reduce(self) -> Method | None:
         """The all-reduce that runs in place of the job's own method; None if none does."""
+        if self.method in HOST_ALL_REDUCES:
+            return HOST_ALL_REDUCES[self.method]
         return ALL_REDUCES[self.method].method if self.method else None
 
     @property

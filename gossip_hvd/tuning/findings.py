@@ -7,6 +7,12 @@ from dataclasses import dataclass
 DATA_SKEW, RARE_ROWS, SHARED_UPDATES = "data skew", "rare rows", "shared updates"
 """The topics of findings with which gossip learns less than all-reduce."""
 
+SKIPPED_STEPS = "skipped steps"
+"""The topic of the finding that the script skips more steps under gossip than before it."""
+
+QUANTIZATION_ERROR = "quantization error"
+"""The topic of the finding that the all-reduce that runs now has too few bits for this job."""
+
 SHUFFLED_DATA = "shuffled data"
 """The topic of the finding that the nodes' gradients differ only by noise."""
 

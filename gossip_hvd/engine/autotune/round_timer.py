@@ -55,6 +55,10 @@ class RoundTimer:
         self._first_gradient, self.sees_backward = self.clock(), True
         self._stopwatch = stopwatch
 
+    def waited_for_host(self, seconds: float) -> None:
+        """Note how long this step has waited for the host library's all-reduce after backward."""
+        self._host_wait = seconds
+
     @contextmanager
     def working(self) -> Iterator[None]:
         """Count the time in this context, in the middle of a step, as the library's own work."""
