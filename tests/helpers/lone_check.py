@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from types import SimpleNamespace
 
+from gossip_hvd.adapter.sampling.sampler import StepSampler
 from gossip_hvd.adapter.sampling.windows import Window
 
 
-def lone_check(kind, engine=None, **session):
+def lone_check(kind, engine=None, *, auto=False, **session):
     """Return a check of this class on rank 0, and the list to which it adds what it says."""
     said = []
     method, session = SimpleNamespace(name="crossover"), SimpleNamespace(**session)
     sampler = SimpleNamespace(engine=engine, method=method, session=session, enabled=True)
-    sampler.chooses_method, sampler.last_all_reduce = False, 0
+    sampler.chooses_method, sampler.has_finding, sampler.undecided = auto, False, []
+    sampler.forbid_gossip = partial(StepSampler.forbid_gossip, sampler)
     checks = SimpleNamespace(sampler=sampler, on=True, may_advise=True)
 
     def advise(sentence):

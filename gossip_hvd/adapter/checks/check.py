@@ -15,12 +15,7 @@ class Check(Subscriber):
     """Overrides some events of ``Subscriber``, and only reads and warns.
 
     Its ``topic`` also names its warning, which rank 0 gives once for each model.
-
-    Attributes:
-        has_findings: whether ``method="auto"`` needs it, even if the checks are turned off.
     """
-
-    has_findings = False
 
     def __init__(self, checks: Checks) -> None:
         super().__init__(checks.sampler)
@@ -28,7 +23,7 @@ class Check(Subscriber):
 
     def start(self) -> bool:
         """Return whether checks are on, and there are other ranks that should train alike."""
-        is_needed = self.has_findings and self.sampler.chooses_method
+        is_needed = self.guards_gossip and self.sampler.chooses_method
         return (self.checks.on or is_needed) and self.sampler.enabled
 
     def warn(self, text: str) -> None:
@@ -37,7 +32,7 @@ class Check(Subscriber):
 
     def report(self, finding: Finding, text: str) -> None:
         """On rank 0: offer a finding to the tuner, and warn unless that remedies it."""
-        if (engine := self.sampler.engine) is not None and engine.tuner.take_finding(finding):
+        if self.sampler.forbid_gossip(finding):
             self.sampler.unsubscribe(self)
         else:
             self.warn(text)

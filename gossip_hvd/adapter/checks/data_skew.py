@@ -5,15 +5,17 @@ its direction in one step says nothing about a later step. If each node has clas
 its own, the direction stays. So rank 0 correlates these differences between all pairs of recent
 sampled steps. It uses the values that ``sampling/gathering.py`` collects.
 
-Under gossip each replica adapts to its own data, which hides most of the difference, and so the
-warning needs about a hundred steps. With ``method="auto"`` the first steps are all-reduce: the
-nodes have equal weights, and five steps usually tell whether the job may gossip.
+Under gossip each replica adapts to its own data, which hides much of the difference, and so the
+warning needs about a hundred steps. With ``method="auto"`` the first samples are of all-reduce: the
+nodes have equal weights, and five to eight steps tell whether the job may gossip. From then on
+every sample is tested again, by stricter limits, since a long run makes thousands of tests.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
+from typing import NamedTuple
 
 import numpy as np
 
@@ -39,27 +41,46 @@ SIGNIFICANCE = 4.0
 FEWEST_STEPS = 5
 """How many sampled steps of all-reduce a verdict needs."""
 
+MOST_STEPS = 64
+"""After so many sampled steps without a verdict, no longer every step is sampled."""
+
 SHUFFLED_CORRELATION = 0.1
-"""Data count as shuffled if the mean is within two standard errors of 0, and as far below this."""
+"""Shuffled data have a mean correlation that is two standard errors below this."""
+
+
+class Limits(NamedTuple):
+    """Data are skewed if so many latest samples exceed this correlation and this significance."""
+
+    samples: int
+    correlation: float
+    significance: float
+
+
+FOR_A_WARNING = Limits(WINDOW, CORRELATION, SIGNIFICANCE)
+
+FOR_THE_TUNER = Limits(WINDOW, CORRELATION, 5.0), Limits(10, 0.1, 4.5)
+"""The second finds strong skew within 80 steps of gossip, whatever the data were before."""
 
 
 class DataSkew(Check):
     """Reports nodes whose sampled gradients keep disagreeing."""
 
     topic = DATA_SKEW
-    has_findings = True
+    guards_gossip = True
+    _samples = 0
 
     def start(self) -> bool:  # noqa: D102
+        self.is_undecided = self.sampler.chooses_method
         self._disagreement = Disagreement(first=0 if self.sampler.chooses_method else FIRST)
         return super().start()
 
     def on_job_sample(self, sample: JobSample) -> None:  # noqa: D102
         found, step = self._disagreement, sample.step
-        is_skewed = found.add_sample(step, sample.values[:, :, GRADIENT])
-        if step <= self.sampler.last_all_reduce and (engine := self.sampler.engine):
-            is_skewed = is_skewed or found.is_skewed_at_equal_weights
-            if found.is_shuffled:
-                engine.tuner.take_finding(Finding(SHUFFLED_DATA, step, "the data are shuffled"))
+        if sample.directions is None:
+            is_skewed = found.add_sample(step, sample.values[:, :, GRADIENT])
+        else:
+            found.add_sample(step, sample.directions)
+            is_skewed = self._judge_for_tuner(sample)
         if not is_skewed:
             return
         correlation = found.correlation
@@ -71,6 +92,24 @@ class DataSkew(Check):
             f"{self.method.name!r} ends less accurate than all-reduce. Shuffle the data across the "
             'nodes if you can. Otherwise use method="auto", which then averages gradients.',
         )
+
+    def _judge_for_tuner(self, sample: JobSample) -> bool:
+        """Return whether the data are skewed, and tell the tuner if they are shuffled."""
+        found, sampler = self._disagreement, self.sampler
+        if any(map(found.exceeds, FOR_THE_TUNER)):
+            return True
+        if not sample.may_be_averaged:
+            return False
+        if self.is_undecided and found.is_skewed_at_equal_weights:
+            return True
+        self._samples += 1
+        others_object = sampler.has_finding or any(one is not self for one in sampler.undecided)
+        if found.is_shuffled and not others_object and (engine := sampler.engine):
+            engine.tuner.take_finding(Finding(SHUFFLED_DATA, sample.step, "the data are shuffled"))
+            self.is_undecided = False
+        elif self._samples >= MOST_STEPS:
+            self.is_undecided = False
+        return False
 
 
 class Disagreement:
@@ -85,6 +124,7 @@ class Disagreement:
 
     def __init__(self, first: int = FIRST) -> None:
         self._directions: deque[Floats] = deque(maxlen=WINDOW)
+        self._products: Floats = np.zeros((0, 0))  # of all pairs of directions
         self._first, self._standard_error = first, math.inf
         self.correlation = 0.0
 
@@ -95,12 +135,22 @@ class Disagreement:
 
     @property
     def is_shuffled(self) -> bool:
-        """Whether they clearly do not, under the same condition."""
+        """Whether they clearly do not, or by too little to count, under the same condition."""
         margin = 2 * self._standard_error
-        return self.correlation < min(margin, SHUFFLED_CORRELATION - margin)
+        is_noise = self.correlation < min(margin, SHUFFLED_CORRELATION - margin)
+        return is_noise or self.correlation + margin < CORRELATION
+
+    def exceeds(self, limits: Limits) -> bool:
+        """Return whether the latest samples show skew; then ``correlation`` is theirs."""
+        pairs = self._pairs(limits.samples)
+        is_significant = pairs.sum() > limits.significance * np.linalg.norm(pairs)
+        if not (is_significant and pairs.mean() > limits.correlation):
+            return False
+        self.correlation = float(pairs.mean())
+        return True
 
     def add_sample(self, step: int, gradients: Floats) -> bool:
-        """Take a step's gradients by node, parameter and value; return whether data are skewed."""
+        """Take a step's gradients by node, parameter and value; return whether to warn of skew."""
         direction = _deviation_from_mean(gradients)
         if step < self._first or np.count_nonzero(direction.any(axis=0)) < FEWEST_VALUES:
             return False
@@ -108,12 +158,17 @@ class Disagreement:
             self._directions.clear()  # The nodes or the trained parameters have changed.
         self._directions.append(_normalized(direction.ravel(), axis=0))
         rows = np.stack(self._directions)
-        pairs = (rows @ rows.T)[np.triu_indices(len(rows), 1)]
+        self._products = rows @ rows.T
+        pairs = self._pairs(WINDOW)
         self.correlation = float(pairs.mean()) if pairs.size else 0.0
         is_enough = len(rows) >= FEWEST_STEPS
         self._standard_error = pairs.std(ddof=1) / math.sqrt(pairs.size) if is_enough else math.inf
-        significant = pairs.sum() > SIGNIFICANCE * np.linalg.norm(pairs)
-        return bool(step >= EARLIEST_WARNING and self.correlation > CORRELATION and significant)
+        return step >= EARLIEST_WARNING and self.exceeds(FOR_A_WARNING)
+
+    def _pairs(self, samples: int) -> Floats:
+        """Return the correlations of all pairs among so many latest samples."""
+        latest = self._products[-samples:, -samples:]
+        return latest[np.triu_indices(len(latest), 1)]
 
 
 def _deviation_from_mean(gradients: Floats) -> Floats:

@@ -16,12 +16,18 @@ from numpy.typing import NDArray
 
 from gossip_hvd.adapter.checks.check import Check
 from gossip_hvd.adapter.sampling.sampler import Values
-from gossip_hvd.adapter.sampling.samples import TableGradient
+from gossip_hvd.adapter.sampling.samples import RAREST, Sample, TableGradient
 from gossip_hvd.advice import either, name_of
 from gossip_hvd.tuning.findings import RARE_ROWS, Finding
 
 STEPS = 8
-"""So many of the first reductions are looked at."""
+"""So many reductions in a row are looked at when a table begins to be trained."""
+
+PERIOD = 32
+"""Later ``method="auto"`` looks once in so many reductions, and goes on while rows seem rare."""
+
+AT_FIRST, LATER = 2, 4
+"""So many batches in a row must use new rows; a long run has more chances for an accident."""
 
 NEW = 0.7
 """Rows are rare if those that the last batch did not use have this part of the squared gradient."""
@@ -31,32 +37,53 @@ LARGE, UNUSED = 1 << 20, 50
 
 
 class RareRows(Check):
-    """Compares the rows that the first batches of rank 0's node use."""
+    """Compares the rows that successive batches of rank 0's node use."""
 
     topic, reads = RARE_ROWS, Values.TABLES
-    has_findings = True
-    _steps = 0
+    guards_gossip = True
+    _first_looks, _looked_at = STEPS, 0
 
     def start(self) -> bool:  # noqa: D102
-        self._last: dict[str, tuple[NDArray[Any], bool]] = {}  # the used rows; were they rare?
-        return super().start() and self.sampler.exchanges and not self.sampler.session.world.rank
+        self._last: dict[str, tuple[NDArray[Any], int]] = {}  # used rows; rare batches in a row
+        self._judged: set[str] = set()
+        return super().start() and self.sampler.exchanges and self.sampler.speaks_for_node
+
+    def is_due(self) -> bool:  # noqa: D102
+        sampler = self.sampler
+        if sampler.session.world.rank or sampler.hides_own_gradient:  # It may become rank 0.
+            return False
+        is_time = sampler.total - self._looked_at >= (PERIOD if sampler.chooses_method else RAREST)
+        return self._first_looks > 0 or self.is_undecided or is_time
+
+    def on_added_weights(self, sample: Sample) -> None:  # noqa: D102
+        self._first_looks = STEPS
 
     def on_tables(self, tables: Sequence[TableGradient], optimizer: str) -> None:  # noqa: D102
-        self._steps += 1
-        is_found = any(self._is_rare(one) and self._report(one, optimizer) for one in tables)
-        if is_found or self._steps >= STEPS:
-            self._last = {}
-            self.sampler.unsubscribe(self)
+        self._first_looks, self._looked_at = self._first_looks - 1, self.sampler.total
+        self.is_undecided = False
+        for table in tables:
+            is_usable = table.rows.size and np.isfinite(table.squares).all()
+            if not is_usable or table.name in self._judged:
+                continue
+            if table.name not in self._last:
+                self._first_looks, self.is_undecided = STEPS - 1, True
+            in_a_row = self._rare_batches(table)
+            if in_a_row < (AT_FIRST if self._first_looks >= 0 else LATER):
+                self.is_undecided = self.is_undecided or in_a_row > 0
+            elif self._report(table, optimizer):
+                self.sampler.unsubscribe(self)
+                return
+            else:
+                self._judged.add(table.name)
 
-    def _is_rare(self, table: TableGradient) -> bool:
-        """Return whether this batch and the last have each used mostly new rows."""
-        if not (table.rows.size and np.isfinite(table.squares).all()):
-            return False
+    def _rare_batches(self, table: TableGradient) -> int:
+        """Return how many of the latest batches in a row have each used mostly new rows."""
         used, squares = np.unique(table.rows), table.squares.astype(np.float64)
-        before, was_rare = self._last.get(table.name, (used, False))
-        rare = bool(squares[~np.isin(table.rows, before)].sum() > NEW * squares.sum())
-        self._last[table.name] = used, rare
-        return rare and was_rare
+        before, in_a_row = self._last.get(table.name, (used, 0))
+        is_rare = squares[~np.isin(table.rows, before)].sum() > NEW * squares.sum()
+        in_a_row = in_a_row + 1 if is_rare else 0
+        self._last[table.name] = used, in_a_row
+        return in_a_row
 
     def _report(self, table: TableGradient, optimizer: str) -> bool:
         """Report the harm that rare rows do; return whether there is any."""
@@ -67,7 +94,7 @@ class RareRows(Check):
         harms = [self._learning(optimizer)] * learns_less + [self._traffic()] * wasteful
         text = " ".join([f"{reason}, and the next batch mostly others.", *harms])
         if learns_less:
-            self.report(Finding(RARE_ROWS, self.sampler.count, reason), text)
+            self.report(Finding(RARE_ROWS, self.sampler.total, reason), text)
         elif wasteful:
             self.warn(text)
         return bool(harms)

@@ -7,6 +7,8 @@ every node, and rank 0 looks for one of two signs:
 
 - nodes have different gradients, and still apply the same update, which is not their mean;
 - a node leaves out a parameter that another node updates, although it has a gradient for it.
+
+Under all-reduce all nodes apply the same update anyway, so only the second sign counts there.
 """
 
 from __future__ import annotations
@@ -37,14 +39,11 @@ class SharedUpdates(Check):
     """Warns if two sampled steps in a row show the same sign."""
 
     topic = SHARED_UPDATES
-    has_findings = True
-    _suspected = False
+    guards_gossip = True
 
     def on_job_sample(self, sample: JobSample) -> None:  # noqa: D102
-        if sample.step <= self.sampler.last_all_reduce:
-            return
-        sign = _sign(sample.values, self.sampler.session.cluster.node_sizes, sample.own.names)
-        if sign and self._suspected:
+        sign = _sign(sample, self.sampler.session.cluster.node_sizes)
+        if sign and self.is_undecided:
             self.report(
                 Finding(SHARED_UPDATES, sample.step, sign),
                 f"{sign}. The program seems to divide the work of a step among all ranks (as "
@@ -54,11 +53,12 @@ class SharedUpdates(Check):
                 'made from one node\'s data. Pass recipe="accurate" (or method="allreduce") to '
                 f"{name_of('DistributedOptimizer')}: then all ranks have the same gradient.",
             )
-        self._suspected = bool(sign)
+        self.is_undecided = bool(sign)
 
 
-def _sign(samples: Floats, sizes: Sequence[int], names: Sequence[str]) -> str:
-    if (place := shared(samples, sizes)) is not None:
+def _sign(sample: JobSample, sizes: Sequence[int]) -> str:
+    samples, names = sample.values, sample.own.names
+    if not sample.may_be_averaged and (place := shared(samples, sizes)) is not None:
         name = names[place]
         return f"nodes have different gradients of {name!r}, and still apply the same update"
     if (place := left_out(samples)) is not None:

@@ -29,7 +29,7 @@ class ShortSteps(Check):
         return super().start() and bool(model and model.watches_lr)
 
     def on_job_sample(self, sample: JobSample) -> None:  # noqa: D102
-        step, samples, own = sample
+        step, samples, own = sample.step, sample.values, sample.own
         if not own.responses:
             return
         packed = [

@@ -19,6 +19,8 @@ from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.sampling.hyperparameters import Reading
 from gossip_hvd.adapter.sampling.samples import JobSample, Probe, Sample, TableGradient
 from gossip_hvd.engine.engine import Engine
+from gossip_hvd.methods.host_allreduce import HostAllReduce
+from gossip_hvd.tuning.findings import Finding
 
 if TYPE_CHECKING:
     from gossip_hvd.adapter.sampling.windows import Window
@@ -39,9 +41,12 @@ class Subscriber:
     Attributes:
         topic: its name, which is also the kind of its messages to other ranks.
         reads: the values that the framework must read for it, whenever ``is_due`` says so.
+        guards_gossip: whether ``method="auto"`` needs it to gossip, even if the checks are off.
+        is_undecided: whether it needs samples of the next steps of all-reduce for a verdict.
     """
 
     topic = ""
+    guards_gossip = is_undecided = False
     reads: Values | None = None
 
     def __init__(self, sampler: StepSampler) -> None:
@@ -110,10 +115,18 @@ class StepSampler:
         chooses_method: whether the job changes between all-reduce and gossip by itself.
         enabled: whether there are other ranks that should train alike.
         count: gradient reductions so far, which all ranks make, also if one skips a step.
+            It begins at 0 again after ``join``.
+        total: the same, but it goes on after ``join``.
+        rounds: the engine's count at the last reduction, which a node that joins takes over.
         steps: of the optimizer so far.
         era: how often ranks have left ``join``, and the engine's count at the first reduction
             since. A node that has joined later has another, so its counts cannot be compared.
-        last_all_reduce: the last reduction that the nodes may have averaged; 0 for none.
+        all_reduces: whether a job that chooses its method had an all-reduce at the last reduction.
+        may_have_averaged: whether it had one then, or at the reduction before. Keras counts after
+            the round, and so sees a change one step early.
+        hides_own_gradient: whether that all-reduce was the host library's, which leaves no node's
+            own gradient to be read.
+        has_finding: whether the tuner has been given a reason not to gossip.
         errors: by topic, the errors that have removed subscribers.
         read_weights: returns a sample of the weights as they are now; the framework sets it.
     """
@@ -128,7 +141,9 @@ class StepSampler:
         self.enabled = self.exchanges or model.delegated or len(session.node_ranks) > 1
         self.count, self.steps, self.era = 0, 0, [0, 0]
         self.chooses_method = self.exchanges and model.options.is_auto_method
-        self.last_all_reduce = 0
+        self.total = self.rounds = 0
+        self.all_reduces = self.may_have_averaged = self.chooses_method
+        self.hides_own_gradient = self.has_finding = False
         self.errors: dict[str, Exception] = {}
         self.read_weights: Callable[[], Sample | None] = lambda: None
         self._subscribers: tuple[Subscriber, ...] = ()
@@ -141,10 +156,9 @@ class StepSampler:
         return model.engine if model else None
 
     @property
-    def all_reduces(self) -> bool:
-        """Whether a job that chooses its method has an all-reduce now."""
-        model = self.model() if self.chooses_method else None
-        return model is not None and model.present_method.needs.replicated
+    def undecided(self) -> list[Subscriber]:
+        """The subscribers that need the next steps of all-reduce for a verdict."""
+        return [subscriber for subscriber in self._subscribers if subscriber.is_undecided]
 
     @property
     def rank(self) -> int:
@@ -170,6 +184,16 @@ class StepSampler:
         if error is not None:
             self.errors[subscriber.topic] = error.with_traceback(None)  # Frames hold the model.
             subscriber.on_error(error)
+            if subscriber.guards_gossip and self.chooses_method and self.total:
+                reason = f"its check {subscriber.topic!r} has failed with {error!r:.200}"
+                self.forbid_gossip(Finding(subscriber.topic, self.total, reason))
+
+    def forbid_gossip(self, finding: Finding) -> bool:
+        """Offer a finding to the tuner; return whether it remedies that."""
+        engine = self.engine
+        is_taken = engine is not None and engine.tuner.take_finding(finding)
+        self.has_finding = self.has_finding or is_taken
+        return is_taken
 
     def publish(self, event: Callable[[Subscriber], Any], of: Values | None = None) -> list[Any]:
         """Call a function with each subscriber, or each that wants these values; return results."""
@@ -210,9 +234,12 @@ class StepSampler:
         """Count a reduction; ``rounds`` is the engine's own count of them."""
         if not self.count:
             self.era = [self.era[0], rounds]
-        self.count += 1
-        if self.all_reduces:  # Keras counts after the round, and so sees a change one step early.
-            self.last_all_reduce = self.count + 1
+        self.count, self.total, self.rounds = self.count + 1, self.total + 1, rounds
+        if self.chooses_method and (model := self.model()) is not None:
+            method = model.present_method
+            self.may_have_averaged = self.all_reduces or method.needs.replicated
+            self.all_reduces = method.needs.replicated
+            self.hides_own_gradient = isinstance(method, HostAllReduce)
         if self.enabled:
             self.poll()
             self.publish(methodcaller("on_reduction"))
@@ -243,7 +270,6 @@ class StepSampler:
     def joined(self) -> None:
         """Report that all ranks have left ``join``, after different numbers of steps."""
         self.count, self.era = 0, [self.era[0] + 1, 0]
-        self.last_all_reduce = 0
         self.publish(methodcaller("on_join"))
 
     # Messages between the subscribers of different ranks ---------------------------------------

@@ -84,11 +84,16 @@ class JobSample(NamedTuple):
         step: the count of gradient reductions.
         values: by node, parameter, row (``GRADIENT`` to ``RESOLUTION``) and value.
         own: rank 0's latest probe, which describes the parameters.
+        may_be_averaged: whether ``method="auto"`` may have all-reduced this step's gradients.
+        directions: with ``method="auto"``, more values of each gradient, coarsely and at any
+            scale; by node, parameter and value.
     """
 
     step: int
     values: Floats
     own: Probe
+    may_be_averaged: bool = False
+    directions: Floats | None = None
 
 
 class TableGradient(NamedTuple):

@@ -20,7 +20,7 @@ from gossip_hvd.adapter.registry import running
 from gossip_hvd.adapter.sampling import hyperparameters
 from gossip_hvd.adapter.sampling.hyperparameters import Details, Reading
 from gossip_hvd.adapter.sampling.sampler import StepSampler, Values
-from gossip_hvd.adapter.sampling.samples import Probe, Sample, TableGradient, is_sampled, is_table
+from gossip_hvd.adapter.sampling.samples import Probe, Sample, TableGradient, is_table
 from gossip_hvd.adapter.variables.training import VariablesTraining, backend_variable, trainings
 from gossip_hvd.buffer.sampling import places_in, places_of_step, spread
 from gossip_hvd.job import session
@@ -53,11 +53,15 @@ def taped(training: VariablesTraining, grads: Sequence[Any], variables: Sequence
     if not sampler.enabled:
         return
     with sampler.reading(*Values):
-        sampled, count = _sampled(training, ahead=1), _counter(training)
+        count, is_traced = _counter(training), framework().tracing()
+        if not is_traced:  # Only a step that is due is sampled then.
+            count()
+        sampled = _sampled(training)
 
         def on_host(values: dict[str, Any]) -> bool:
             _from_tapes[sampler] = values.get("gradient")
-            count()
+            if is_traced:
+                count()
             sampler.stepping()  # No optimizer may follow.
             return sampler.wants(Values.WEIGHTS)
 
@@ -152,7 +156,7 @@ def _probe(
     tables = {}
     with sampler.reading(Values.TABLES):
         tables = _tables(training, grads, variables, own, found)
-    if not (sampled or tables or sampler.wants(Values.TABLES)):
+    if not (sampled or _is_read(sampler, Values.TABLES)):
         return None
     if sampled:
         found["used"] = _sample_gradients(sampled, grads, variables)
@@ -168,14 +172,14 @@ def _probe(
         gradient = _from_tapes.pop(sampler, None) if of_tape else values.get("used")
         if sampler.all_reduces:  # The averaged gradient is equal on all nodes.
             gradient = values.get("own")
+        if sampler.wants(Values.TABLES):  # first, since the verdict on the data waits for it
+            with sampler.reading(Values.TABLES):
+                sampler.saw_tables([_table(values, name, *tables[name]) for name in tables], kind)
         if names and gradient is not None and sampler.wants(Values.STEP):
             with sampler.reading(Values.STEP):
                 rows = gradient, values["used"], values["before"], values["after"]
                 probe = Probe(names, epsilons, *(row.astype(np.float64) for row in rows))
                 sampler.stepped(as_stepped(probe, values))
-        if sampler.wants(Values.TABLES):
-            with sampler.reading(Values.TABLES):
-                sampler.saw_tables([_table(values, name, *tables[name]) for name in tables], kind)
         return False
 
     def after_update(due: Any) -> None:
@@ -342,11 +346,14 @@ def _shapes(training: VariablesTraining) -> dict[str, tuple[int, ...]]:
     return {name: shape for name, shape in shapes.items() if all(shape)}
 
 
-def _sampled(training: VariablesTraining, ahead: int = 0) -> Sampled:
-    """What a probe samples now, or so many reductions ahead; a graph does so in every step."""
-    sampler = training.sampler
-    is_due = is_sampled(sampler.count + ahead) or training.model.corrects_lr or sampler.all_reduces
-    if not (sampler.may_want(Values.STEP) and (framework().tracing() or is_due)):
+def _is_read(sampler: StepSampler, values: Values) -> bool:
+    """Whether these values are wanted now; a graph must be able to read them in any step."""
+    return sampler.may_want(values) if framework().tracing() else sampler.wants(values)
+
+
+def _sampled(training: VariablesTraining) -> Sampled:
+    """What a probe samples in this step."""
+    if not _is_read(training.sampler, Values.STEP):
         return {}
     places = places_of_step(_shapes(training))
     return {name: (training.named[name], at) for name, at in places.items()}
@@ -382,7 +389,7 @@ def _tables(
     found: dict[str, Any],
 ) -> dict[str, tuple[tuple[int, ...], bool]]:
     """Shape and sparseness of each table by name; ``found`` gets the rows of its gradient."""
-    if not training.sampler.wants(Values.TABLES):
+    if not _is_read(training.sampler, Values.TABLES):
         return {}
     key, tables = framework().key, {}
     names = {key(variable): name for name, variable in training.named.items()}
@@ -394,11 +401,17 @@ def _tables(
             continue
         # A graph would go over every large matrix in every step.
         if sparse or (_is_dense(gradient) and not framework().tracing()):
-            rows = ops.cast(gradient.values if sparse else gradient, "float32")
-            found[f"squares {name}"] = _backend().sum(rows * rows, 1)
+            rows = gradient.values if sparse else gradient
+            squares = functools.partial(_squared_rows, rows)
+            found[f"squares {name}"] = squares if framework().tracing() else squares()
             found.update({f"rows {name}": gradient.indices} if sparse else {})
             tables[name] = shape, sparse
     return tables
+
+
+def _squared_rows(rows: Any) -> Any:
+    wide = ops.cast(rows, "float32")
+    return _backend().sum(wide * wide, 1)
 
 
 def _table(values: dict[str, Any], name: str, shape: Sequence[int], sparse: bool) -> TableGradient:

@@ -7,6 +7,7 @@ import pytest
 from lone_check import lone_check
 
 from gossip_hvd.adapter.checks.data_skew import DataSkew, Disagreement
+from gossip_hvd.adapter.sampling.gathering import PERIOD
 from gossip_hvd.adapter.sampling.samples import JobSample, is_sampled
 from gossip_hvd.buffer.sampling import VALUES
 from gossip_hvd.tuning.findings import DATA_SKEW
@@ -75,3 +76,23 @@ def test_six_steps_of_all_reduce_tell_skew_from_noise(nodes):
     assert noise.count((True, False)) >= 27
     assert not any(is_skewed for _, is_skewed in noise)
     assert {verdicts_at_equal_weights(nodes, 0.6, seed) for seed in range(30)} == {(False, True)}
+
+
+def first_finding_under_gossip(nodes, seed, turn, steps):
+    """Return when ``method="auto"`` finds a bias of each node that begins at step ``turn``."""
+    random, found = np.random.default_rng(seed), []
+    tuner = SimpleNamespace(take_finding=found.append)
+    check, _ = lone_check(DataSkew, SimpleNamespace(tuner=tuner), auto=True)
+    common, own = random.normal(size=(3, 32)), random.normal(size=(nodes, 3, 32))
+    for step in range(PERIOD, steps, PERIOD):
+        gradients = common + 0.7 * own * (step > turn) + random.normal(size=own.shape)
+        check.on_job_sample(JobSample(step, None, None, directions=gradients))
+        if found:
+            return step
+    return None
+
+
+@pytest.mark.parametrize("nodes", [2, 8])
+def test_a_long_run_has_no_finding_until_its_data_change_and_then_one_soon(nodes):
+    for seed in range(3):
+        assert 4000 < first_finding_under_gossip(nodes, seed, 4000, 4100) <= 4080

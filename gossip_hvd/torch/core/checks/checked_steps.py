@@ -49,7 +49,7 @@ class CheckedSteps(Observer):
         with sampler.reading(Values.WEIGHTS):
             if sampler.wants(Values.WEIGHTS) and not self._shadows.following:
                 sampler.weighed(start or self._weights())
-            if before is not self._trained and sampler.enabled and sampler.count > 1:
+            if before is not self._trained and sampler.enabled and sampler.total > 1:
                 sampler.added(self._weights(but=before))
         if sampler.wants(Values.TABLES):
             with sampler.reading(Values.TABLES):

@@ -1,0 +1,21 @@
+"""Records what the checks tell the tuner of ``method="auto"``."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from unittest import mock
+
+from gossip_hvd.engine.autotune.method_tuner import MethodTuner
+
+
+@contextmanager
+def findings():
+    """Yield a dictionary that gets, on rank 0, the step of the first finding of each topic."""
+    take_finding, steps = MethodTuner.take_finding, {}
+
+    def record(tuner, finding):
+        steps.setdefault(finding.topic, finding.step)
+        return take_finding(tuner, finding)
+
+    with mock.patch.object(MethodTuner, "take_finding", record):
+        yield steps
