@@ -43,12 +43,13 @@ class GossipSupport(NamedTuple):
         why_no_merge: returns why the optimizer's state has no mean over nodes; empty if it has.
             It must not keep the adapter alive.
         overlaps: whether gossip could send during backward.
-        host: the library that can average over all ranks; None if none can. Equal on all ranks.
+        host: returns the library that can average over all ranks; None if none can. It may
+            turn None during a job, after the same round on all ranks.
     """
 
     why_no_merge: Callable[[], str]
     overlaps: bool
-    host: HostLibrary | None = None
+    host: Callable[[], HostLibrary | None] = lambda: None
 
 
 class EngineFactory:

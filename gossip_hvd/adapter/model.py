@@ -17,6 +17,7 @@ from gossip_hvd import messages
 from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.engine_factory import EngineFactory, GossipSupport
 from gossip_hvd.adapter.first_meeting import FirstMeeting
+from gossip_hvd.adapter.host_reduction import HostReduction
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.round_driver import RoundDriver
 from gossip_hvd.adapter.skipped_steps import SkippedSteps
@@ -85,6 +86,7 @@ class Model:
         key: prefix of operations' names; equal on all ranks, and different for every model.
         factory: builds its engines.
         driver: waits for their operations.
+        host: says which reductions the host library makes over all ranks.
         listeners: the features that follow its steps.
         first_meeting: lets a broadcast take the first round back.
         skipped: rounds that have run without a step since the last step.
@@ -122,6 +124,7 @@ class Model:
             corrected_model=self.number if self.corrects_lr else None,
         )
         self.driver = RoundDriver(self._record)
+        self.host = HostReduction(self.key)
         self.listeners = StepListeners(LastMerge(), JobListener(), ReplicaDrift(merging))
         self.first_meeting = FirstMeeting(keeps=current.world.rank == 0, steps_later=steps_later)
         current.watch.activity.add_recorder(self._record)
@@ -171,6 +174,11 @@ class Model:
         if not self.options.is_auto_method:
             return self.method
         return AllReduce() if self._built is None else self._built.method
+
+    @property
+    def uses_host(self) -> bool:
+        """Whether the host library averages the next gradients over all ranks, for ``"auto"``."""
+        return self.host.chosen(self.present_method) is not None
 
     @property
     def may_all_reduce(self) -> bool:
@@ -226,7 +234,7 @@ class Model:
     def gradient_scale(self, *, summed: bool) -> float:
         """Return the factor for the node's gradient, which is its ranks' mean or their sum."""
         cluster = self.session.cluster
-        if self.delegated:
+        if self.delegated or self.uses_host:
             return 1.0
         # A sum counts ranks by itself; all-reduce takes the mean of the nodes' sums.
         of_sum = len(cluster.nodes) if self.may_all_reduce else 1.0
@@ -236,8 +244,10 @@ class Model:
 
     def scale_changes(self, *, summed: bool) -> bool:
         """Return whether ``gradient_scale`` may change during the job."""
-        follows_method = self.options.is_auto_method and bool(self.session.cluster.shares)
-        return follows_method or self.session.roster.scale_changes(summed=summed)
+        cluster = self.session.cluster
+        follows_method = self.options.is_auto_method and bool(cluster.shares)
+        follows_host = bool(self.host.library()) and (summed or len({*cluster.node_sizes}) > 1)
+        return follows_method or follows_host or self.session.roster.scale_changes(summed=summed)
 
     def build(
         self,
@@ -247,6 +257,7 @@ class Model:
         state: Mapping[str, Any] | None = None,
     ) -> None:
         """Make the engine, or a new one for other parameters or for a saved state."""
+        support = support._replace(host=self.host.library)
         if state is not None:  # If it is refused, the old engine stays.
             self.session.recovery.agreed_state(
                 state, self.factory.build(layout, memory, support, may_poll=False)
@@ -261,6 +272,7 @@ class Model:
         if before is not None:
             self.engine.resume(before)
             return
+        self.host.follow(self.present_method)
         if self.callbacks.allows_background_round is not None:
             self._skipped_steps = SkippedSteps(self, self.callbacks.allows_background_round)
         if not (self.session.world.rank or self.engine.alone):
@@ -294,12 +306,13 @@ class Model:
             self.count_step()
         shares, data_rank = sample_weight_of(self.session).shares, self.session.roster.data_rank_of
         self.engine.samples_of = (lambda rank: shares[data_rank(rank)]) if shares else None
-        if (steps := self.engine.reduced()) is not None:
+        if (steps := self.engine.reduced(by_host=self.host.current is not None)) is not None:
             if self.engine.weights_pending:
                 self._keep_weights()
             self.run(steps)
         if (device := self.engine.device) is not None:
             device.reduced()
+        self.host.follow(self.present_method)
 
     def before_step(self, *, closure: bool = False) -> None:
         """The optimizer is about to step: rounds since its last step change the weights now.

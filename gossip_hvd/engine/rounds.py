@@ -43,12 +43,14 @@ from gossip_hvd.engine.update import Update
 from gossip_hvd.engine.vote import intact_everywhere, unanimous_in_node
 from gossip_hvd.engine.weights.vectors import Vectors
 from gossip_hvd.failures.waits import Subject
+from gossip_hvd.methods.allreduce import AllReduce
 from gossip_hvd.methods.contract import WAIT, Context, Method, State
 from gossip_hvd.methods.drift_correction import (
     SECOND_MOMENT_DTYPE,
     DriftCorrection,
     has_same_chunks,
 )
+from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.methods.plan import (
     BACKWARD,
     BLOCKING,
@@ -79,6 +81,7 @@ class RoundRunner:
         vectors: what the method averages in place of the gradients; None if it has no ``Reducer``.
         unpruned: whether this step has yet to clear the method's arrays where weights are zero.
         one_peer: whether all segments have the peers of the first one; see ``reconfigure``.
+        replaces_host: whether the exact all-reduce takes the place of a ``HostAllReduce``.
         last_plan: of the round that was sent last; None before the first.
         origin: see ``Context``.
         origin_in_flight: the origin that the last round has sent, until its notes have arrived.
@@ -100,7 +103,7 @@ class RoundRunner:
         self.flying: list[Flight] = []
         self.early: Flight | None = None
         self.ctx = ctx
-        self.one_peer = False
+        self.one_peer = self.replaces_host = False
         self._given_method, self._given_timing, self._bucket = method, timing, 0
         self.set_context(ctx)
 
@@ -193,7 +196,9 @@ class RoundRunner:
 
     def plan(self, number: int, state: State | None = None) -> Round:
         """Return what this node sends and receives in a round, by default in the present state."""
-        plan = self.method.plan(state or self.state, number, self.ctx.node)
+        is_replaced = self.replaces_host and isinstance(self.method, HostAllReduce)
+        method = AllReduce() if is_replaced else self.method
+        plan = method.plan(state or self.state, number, self.ctx.node)
         if self.one_peer:
             plan = with_one_peer(plan, self.state.segments)
         plan = self.scheduler.adjust_plan(plan, self.ctx.cluster.shares, self.ctx.node)
@@ -208,6 +213,9 @@ class RoundRunner:
         yield from self.membership.begin_round(number)
         if self.vectors:
             yield from self._average_vectors(self.vectors)
+        elif isinstance(self.method, HostAllReduce) and not self.replaces_host:
+            self._count_round(context, None)  # A flight would load the gradients, and save them.
+            self.sequence += 1
         else:
             yield from self._exchange(context, previous)
         if self.ctx.late_sends.blocks_flight_after(self.sequence):

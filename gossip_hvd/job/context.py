@@ -18,6 +18,7 @@ from gossip_hvd.failures.watch import Watch
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.batching import measure_batch_bytes
 from gossip_hvd.job.collectives import Collectives
+from gossip_hvd.job.host_span import HostSpan
 from gossip_hvd.job.recovery import Recovery
 from gossip_hvd.job.replica_state import ReplicaState
 from gossip_hvd.job.reports import Reports
@@ -77,6 +78,7 @@ class Session:
         process_sets: by framework, this node's Horovod process set; None for a node of one rank.
         node_sets: by framework, Horovod's process set of every node of several ranks; empty in
             scope ``"node"``.
+        host_spans: by framework, how its host library reaches all ranks, if it ``may_use_host``.
         frameworks: the Horovod modules that run, by name.
         closers: functions by name that ``shutdown`` calls first, while all ranks still run.
         wires: the models' wires, by number; the number of a deleted one is used again.
@@ -110,6 +112,7 @@ class Session:
     recovery: Recovery
     process_sets: dict[str, Any] = field(default_factory=dict)
     node_sets: dict[str, dict[tuple[int, ...], Any]] = field(default_factory=dict)
+    host_spans: dict[str, HostSpan] = field(default_factory=dict)
     frameworks: dict[str, Horovod] = field(default_factory=dict)
     closers: dict[str, Callable[[], None]] = field(default_factory=dict)
     wires: weakref.WeakValueDictionary[int, MpiWire] = field(
@@ -146,6 +149,15 @@ class Session:
     def node_ranks(self) -> tuple[int, ...]:
         """World ranks of this rank's node."""
         return self.cluster.nodes[self.node]
+
+    @property
+    def may_use_host(self) -> bool:
+        """Whether the host library could average the gradients of several nodes.
+
+        It survives no lost node, cannot reach machines that meet, and knows no emulated link.
+        """
+        is_plain = self.arguments["on_node_loss"] != "continue" and not setting("MEET")
+        return is_plain and self.emulated is None and not self.roster.stays_alone
 
     @property
     def reporting_rank(self) -> int:

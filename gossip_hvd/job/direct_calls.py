@@ -16,22 +16,29 @@ from typing import Any
 
 from gossip_hvd import messages
 from gossip_hvd.job.context import Session
+from gossip_hvd.job.host_span import RestartedHorovod
 
 BETWEEN = ("torch", "tensorflow", "keras", "tf_keras", "contextlib", "gossip_hvd")
 """Packages whose frames may lie between those of Horovod and of the program."""
 
 
-def node_set_of(hvd: Any) -> Any:
-    """Horovod's set of all its ranks, as an object that says that the node is meant."""
+def node_set_of(hvd: Any, ranks: range | None = None) -> Any:
+    """Horovod's set of all its ranks, as an object that says that just these are meant.
+
+    They are the node's, unless they are given. A restart of Horovod may give it another number.
+    """
 
     class NodeSet(hvd.ProcessSet):  # type: ignore[misc]
         def __eq__(self, other: object) -> bool:  # Adasum asks for the global set.
-            return other is self or other is hvd.global_process_set
+            return other is self or (other is hvd.global_process_set and not self.process_set_id)
 
         def __hash__(self) -> int:
             return hash(hvd.global_process_set)
 
-    made = NodeSet(range(hvd.size()))
+        def size(self) -> int:  # Horovod's own may ask the Horovod of another framework.
+            return len(self.ranks)
+
+    made = NodeSet(ranks or range(hvd.size()))
     made.process_set_id = 0
     return made
 
@@ -112,10 +119,16 @@ class _Watcher:
                 return  # The program has started that Horovod itself, on all ranks.
         if (name := _name(inside[-1])) == "backward":
             return  # The forward pass has been named.
+        spans = [one for one in session.host_spans.values() if isinstance(one, RestartedHorovod)]
+        for span in spans:
+            span.is_pinned = True  # The next such call should see the same ranks.
+        is_wide = any(span.is_wide for span in spans)
+        later = ", as soon as method='auto' leaves Horovod's all-reduce" if is_wide else ""
         messages.warn(
             f"direct call: {name}",
             f"{_place(program)} calls Horovod's own {name}, which sees only the "
-            f"{len(session.node_ranks)} of {session.world.size} ranks that are in this node. Take "
+            f"{len(session.node_ranks)} of {session.world.size} ranks that are in this "
+            f"node{later}. Take "
             "it from gossip_hvd instead, or call hvd.init(horovod_scope='world') if the code is "
             "not yours. If the node is meant, pass process_set=hvd.node_process_set(), and use "
             "hvd.node_rank() and hvd.node_size().",

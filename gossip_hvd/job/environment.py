@@ -56,18 +56,15 @@ GLOO_LAUNCHERS = {
 """Others that set HOROVOD_SIZE, with the remedy, by the module that their workers have imported."""
 
 
-def horovod_variables(
-    framework: str, node: int, second: bool, *, idle: bool
-) -> AbstractContextManager[None]:
+def horovod_variables(framework: str, suffix: str, *, idle: bool) -> AbstractContextManager[None]:
     """Set the variables with which one Horovod starts; restore the environment afterwards.
 
     Args:
         framework: ``"torch"`` or ``"tensorflow"``.
-        node: the node whose Horovod it is; 0 for a Horovod of all ranks.
-        second: whether another framework's Horovod runs in this process already.
+        suffix: of its files, if another Horovod writes those that the variables name.
         idle: whether it has one rank, and other ranks are reached without it.
     """
-    wanted = _files(framework, node, second)
+    wanted = _files(suffix)
     if idle and framework == "torch":
         wanted["HOROVOD_CYCLE_TIME"] = os.environ.get("HOROVOD_CYCLE_TIME") or IDLE_CYCLE
     if framework == "tensorflow":
@@ -118,9 +115,8 @@ def horovod_limits(warn_after: float, stop_after: float) -> dict[str, str]:
     }
 
 
-def _files(framework: str, node: int, second: bool) -> dict[str, str]:
+def _files(suffix: str) -> dict[str, str]:
     """A file name for each Horovod, if several would write the same file."""
-    suffix = (f".node{node}" if node else "") + (f".{framework}" if second else "")
     named = {name: os.environ.get(name, "") for name in FILES}
     return {
         name: path + suffix for name, path in named.items() if suffix and path not in ("", DYNAMIC)

@@ -3,13 +3,17 @@
 Horovod runs inside the node (scope ``"node"``). Its one background thread joins a blocking
 agreement of its whole world in every cycle, whatever process sets exist. With a world-wide Horovod,
 a small all-reduce inside a node waits for the other nodes' traffic, and a stopped rank stops every
-node. Scope ``"world"`` is for scripts that call Horovod's own world operations.
+node. Scope ``"world"`` is for scripts that call Horovod's own world operations. While
+``method="auto"`` uses Horovod's all-reduce, it spans all ranks in either scope (``host_span.py``).
 """
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.errors import ConfigError
@@ -17,6 +21,7 @@ from gossip_hvd.failures.waits import waiting
 from gossip_hvd.job.context import Session
 from gossip_hvd.job.direct_calls import node_set_of, watch_direct_calls
 from gossip_hvd.job.environment import horovod_variables
+from gossip_hvd.job.host_span import HostSpan, RestartedHorovod
 
 Ranks = tuple[int, ...]
 
@@ -35,23 +40,8 @@ def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any)
     """
     use_process_sets_of(hvd)
     everywhere = session.scope == "world"
-    ranks = tuple(range(session.world.size)) if everywhere else session.node_ranks
-    alike = counterparts(session) if framework == "torch" else []
-    if everywhere:
-        sets, others = _process_sets(session, hvd, process_sets, alike)
-    else:
-        inside = (some for some in alike if some[0] in ranks)
-        sets, others = {some: hvd.ProcessSet([*map(ranks.index, some)]) for some in inside}, []
-    inside_node = session.own_job[1] if session.own_job else session.node_comm
-    node, idle = 0 if everywhere else session.node, len(ranks) == 1 < len(session.cluster.nodes)
-    with (
-        horovod_variables(framework, node, bool(session.frameworks), idle=idle),
-        waiting(session.waits_for(ranks, "start Horovod")),
-    ):
-        hvd.init(
-            comm=session.world.comm if everywhere else inside_node,
-            process_sets=[*sets.values(), *others] or None,
-        )
+    launcher = _Launcher(session, framework, hvd)
+    sets = launcher.start(hvd.init, process_sets, everywhere=everywhere)
     session.node_sets[framework] = sets if everywhere else {}
     partial = not (everywhere or session.roster.stays_alone)
     node_set = node_set_of(hvd) if partial else sets.get(session.node_ranks, hvd.global_process_set)
@@ -60,18 +50,102 @@ def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any)
         alone = (
             session.process_sets[framework] if set(session.cluster.flat.node_sizes) == {1} else None
         )
-        own = (sets[some] for some in alike if session.world.rank in some)
-        session.shard_set = next(own, alone)
-    expected = (ranks.index(session.world.rank), len(ranks))
-    if (hvd.rank(), hvd.size()) != expected:
-        raise ConfigError(
-            f"Horovod says rank {hvd.rank()} of {hvd.size()}, MPI says {expected[0]} of "
-            f"{expected[1]}: Horovod and mpi4py use different MPI libraries. Rebuild Horovod "
-            "against the MPI that mpi4py loads (make setup does)."
-        )
+        session.shard_set = launcher.shard_set_in(sets) or alone
     session.frameworks[framework] = hvd
+    if session.may_use_host:
+        size = session.world.size
+        all_ranks = node_set_of(hvd, range(size))
+        session.host_spans[framework] = (
+            HostSpan("Horovod", all_ranks, size)
+            if everywhere
+            else RestartedHorovod(hvd, all_ranks, size, session.world, launcher.restart)
+        )
     if partial:
         watch_direct_calls(session, framework, hvd)
+
+
+@dataclass
+class Timeline:
+    """What the program has asked of ``start_timeline``; no ``path`` while it records nothing."""
+
+    path: str = ""
+    mark_cycles: bool = False
+
+
+class _Launcher:
+    """Starts the Horovod of one framework, with the ranks of the node or with all."""
+
+    def __init__(self, session: Session, framework: str, hvd: Any) -> None:
+        self._session, self._framework, self._hvd = session, framework, hvd
+        self._alike = counterparts(session) if framework == "torch" else []
+        self._is_second, self._restarts = bool(session.frameworks), 0
+
+    def start(
+        self, init: Callable[..., Any], process_sets: Any, *, everywhere: bool
+    ) -> dict[Ranks, Any]:
+        """Start it by this ``init``; return the process sets of nodes and shards by their ranks."""
+        session, hvd, alike = self._session, self._hvd, self._alike
+        ranks = tuple(range(session.world.size)) if everywhere else session.node_ranks
+        if everywhere:
+            sets, others = _process_sets(session, hvd, process_sets, alike)
+        else:
+            inside = (some for some in alike if some[0] in ranks)
+            sets, others = {some: hvd.ProcessSet([*map(ranks.index, some)]) for some in inside}, []
+        inside_node = session.own_job[1] if session.own_job else session.node_comm
+        idle = len(ranks) == 1 < len(session.cluster.nodes)
+        with (
+            horovod_variables(self._framework, self._suffix(everywhere), idle=idle),
+            waiting(session.waits_for(ranks, "start Horovod")),
+        ):
+            init(
+                comm=session.world.comm if everywhere else inside_node,
+                process_sets=[*sets.values(), *others] or None,
+            )
+        expected = (ranks.index(session.world.rank), len(ranks))
+        if (hvd.rank(), hvd.size()) != expected:
+            raise ConfigError(
+                f"Horovod says rank {hvd.rank()} of {hvd.size()}, MPI says {expected[0]} of "
+                f"{expected[1]}: Horovod and mpi4py use different MPI libraries. Rebuild Horovod "
+                "against the MPI that mpi4py loads (make setup does)."
+            )
+        return sets
+
+    def restart(self, everywhere: bool) -> None:
+        """Start it again in scope ``"node"``; the session's process sets keep their meaning."""
+        session, hvd = self._session, self._hvd
+        # The framework's own ``shutdown`` and ``init`` would drop the results of operations.
+        basics, table = hvd.mpi_ops._basics, sys.modules[hvd.ProcessSet.__module__]
+        with waiting(session.waits_for(range(session.world.size), "stop Horovod")):
+            basics.shutdown()
+        self._restarts += 1
+        table._basics = basics  # type: ignore[attr-defined]
+        sets = self.start(basics.init, None, everywhere=everywhere)
+        atexit.unregister(basics.shutdown)  # It would run before the session has ended.
+        if (node_set := session.process_sets[self._framework]) is not None:
+            _redirect(node_set, sets.get(session.node_ranks) or node_set_of(hvd))
+        if (shard_set := self.shard_set_in(sets)) is not None:
+            _redirect(session.shard_set, shard_set)
+        if (timeline := session.service(Timeline)).path:
+            basics.start_timeline(timeline.path + self._suffix(everywhere), timeline.mark_cycles)
+
+    def shard_set_in(self, sets: dict[Ranks, Any]) -> Any:
+        """Return the set of this rank's ``counterparts``; None if it has none."""
+        return next((sets[some] for some in self._alike if self._session.world.rank in some), None)
+
+    def _suffix(self, everywhere: bool) -> str:
+        """Return the end of its files' names, so that no Horovod overwrites those of another."""
+        node = 0 if everywhere else self._session.node
+        parts = {
+            f".node{node}": node,
+            f".{self._framework}": self._is_second,
+            f".restart{self._restarts}": self._restarts,
+        }
+        return "".join(part for part, is_needed in parts.items() if is_needed)
+
+
+def _redirect(held: Any, new: Any) -> None:
+    """Let a process set that others hold stand for the same ranks in a restarted Horovod."""
+    held.process_set_id, held.ranks = new.process_set_id, new.ranks
 
 
 def counterparts(session: Session) -> list[Ranks]:

@@ -2,6 +2,7 @@
 
 The *host library* is Horovod, or ``torch.distributed`` under ``attach`` and the trainers. With this
 method the adapter lets the reduction of a node span all ranks, so the round has nothing to send.
+Where it cannot, the exact all-reduce takes the round's place (``adapter/host_reduction.py``).
 """
 
 from __future__ import annotations

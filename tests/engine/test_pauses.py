@@ -54,6 +54,6 @@ def test_a_horovod_without_work_wakes_less_often_unless_the_user_says_how_often(
 ) -> None:
     name = "HOROVOD_CYCLE_TIME"
     monkeypatch.setenv(name, given) if given else monkeypatch.delenv(name, raising=False)
-    with horovod_variables("torch", 0, False, idle=idle):
+    with horovod_variables("torch", "", idle=idle):
         assert os.environ.get(name) == cycle
     assert os.environ.get(name) == given

@@ -18,6 +18,8 @@ from unittest import mock
 
 import torch
 import torch.distributed as dist
+from scripted import scripted
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd import ConfigError
@@ -163,6 +165,38 @@ def allreduce_is_ddp() -> None:
         assert [p.grad is None for p in ours[0].parameters()] == [
             p.grad is None for p in theirs[0].parameters()
         ]
+
+
+@check
+def auto_with_the_host_library_is_ddp() -> None:
+    for habit, net, passes in (
+        ({}, {"width": 1100}, 2),
+        ({"find_unused_parameters": True}, {"branches": True}, 1),
+    ):
+        wrap = lambda net, habit=habit: DistributedDataParallel(net, **habit)  # noqa: E731
+        theirs, ours = (made(wrap, dist.get_rank(), **net) for _ in range(2))
+        with scripted({1: "host", 3: "allreduce", 4: "host"}):
+            gossip, by_host = ddp.attach(*ours, method="auto"), []
+            for step in range(6):
+                before = gossip.engine.record.bytes_sent
+                train(*ours, range(step, step + 1), passes)
+                by_host.append(gossip.engine.record.bytes_sent - before < 1000)
+        train(*theirs, range(6), passes)
+        assert by_host[1:] == [True, True, False, True, True]
+        assert_close(ours[0], theirs[0])
+        assert [p.grad is None for p in ours[0].parameters()] == [
+            p.grad is None for p in theirs[0].parameters()
+        ]
+    theirs, ours = made(), made()
+    theirs[0].register_comm_hook(None, fp16_compress_hook)
+    with scripted({1: "host-fp16"}):
+        ddp.attach(*ours, method="auto")
+        for run in (theirs, ours):
+            train(*run)
+    torch.testing.assert_close(
+        *(flat(m.parameters()) for m, _ in (ours, theirs)), atol=1e-3, rtol=0
+    )
+    assert all(torch.equal(p.grad, p.grad.half().float()) for p in ours[0].parameters())
 
 
 @check

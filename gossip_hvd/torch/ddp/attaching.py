@@ -23,6 +23,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.horovod import counterparts
+from gossip_hvd.job.host_span import HostSpan
 from gossip_hvd.methods import Method
 from gossip_hvd.rendezvous.run_folder import current_task
 from gossip_hvd.settings import setting
@@ -131,6 +132,11 @@ def attach(
     if isinstance(session.started("torch"), torchrun.Backend):
         # Groups of its own, since ranks may order the operations of two optimizers differently.
         current.process_sets["torch"] = torchrun.own_set(current.cluster.nodes)
+        current.host_spans.pop("torch", None)
+        if settled.is_auto_method and current.may_use_host:
+            size = current.world.size
+            all_ranks = torchrun.own_set([range(size)])
+            current.host_spans["torch"] = HostSpan("torch.distributed", all_ranks, size)
         if len(current.cluster.flat.nodes) > len(current.cluster.nodes) and any(
             dtensors.is_dtensor(p) for _, p in named
         ):

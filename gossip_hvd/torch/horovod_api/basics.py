@@ -9,6 +9,7 @@ import horovod.torch as horovod
 from gossip_hvd.adapter.start import start_session
 from gossip_hvd.advice import advise_for_attach
 from gossip_hvd.job import session
+from gossip_hvd.job.horovod import Timeline
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.core.groups.default_group import export_ranks
 from gossip_hvd.torch.core.operations.process_sets import global_process_set, register
@@ -78,6 +79,7 @@ def start_timeline(file_path: str, mark_cycles: bool = False) -> None:
 
     The job must have been started with ``HOROVOD_TIMELINE=DYNAMIC``. In scope ``node`` each node
     has its own Horovod: node 0 writes to ``file_path``, node k to ``<file_path>.node<k>``.
+    After ``method="auto"`` has restarted Horovod for the n-th time, ``.restart<n>`` is appended.
 
     Args:
         file_path: the file to write, JSON.
@@ -89,9 +91,9 @@ def start_timeline(file_path: str, mark_cycles: bool = False) -> None:
         ...     hvd.start_timeline("timeline.json")
     """
     current = session.current()
-    if current.scope == "node" and current.node:
-        file_path = f"{file_path}.node{current.node}"
-    horovod.start_timeline(file_path, mark_cycles)
+    suffix = f".node{current.node}" if current.scope == "node" and current.node else ""
+    horovod.start_timeline(file_path + suffix, mark_cycles)
+    current.services[Timeline] = Timeline(file_path, mark_cycles)
 
 
 def stop_timeline() -> None:
@@ -103,3 +105,4 @@ def stop_timeline() -> None:
         ...     hvd.stop_timeline()
     """
     horovod.stop_timeline()
+    session.current().services.pop(Timeline, None)

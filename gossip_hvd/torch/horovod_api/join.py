@@ -100,6 +100,7 @@ def _end_following(training: Training, last_of_node: int, last: int) -> None:
     training.shadows.part(last_of_node)
     if training.model.present_method.needs.replicated:
         training.shadows.renew_world(last, global_process_set)
+    training.reduction.forget_kinds()
     training.sampler.joined()
 
 

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.slow
 
 CHECKS = ROOT / "tests" / "programs" / "ddp_checks.py"
 HABITS = ("allreduce_is_ddp", "loops_are_ddp", "nodes_differ_until_the_average")
+AUTO = "auto_with_the_host_library_is_ddp"
 WITHOUT_MPI = {"GOSSIP_TESTS_HIDDEN": " ".join((*HIDDEN, "horovod", "mpi4py"))}
 
 
@@ -45,14 +46,14 @@ def test_nodes_of_one_rank_have_the_bits_of_horovod(tmp_path: Path) -> None:
 
 
 def test_three_nodes_train_as_ddp_and_differ_until_they_are_averaged(tmp_path: Path) -> None:
-    names = "allreduce_is_ddp", "nodes_differ_until_the_average"
+    names = "allreduce_is_ddp", "nodes_differ_until_the_average", AUTO
     checked(tmp_path, "torchrun", 3, *names, NODE_SIZE="1")
 
 
 @pytest.mark.extended
 def test_nodes_of_two_ranks(tmp_path: Path) -> None:
     names = (*HABITS, "several_models_and_sparse_gradients", "sharded", "checkpoints")
-    names += ("skipped_steps", "late_step")
+    names += ("skipped_steps", "late_step", AUTO)
     checked(tmp_path, "torchrun", 4, *names, "checkpoints_of_several_optimizers", NODE_SIZE="2")
 
 

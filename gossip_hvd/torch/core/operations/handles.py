@@ -145,8 +145,8 @@ def begin(
     sources = [staged(tensor, **how) for tensor in tensors]
     if set_of_horovod is not None:
         node_only = isinstance(process_set, NodeProcessSet) and session.current().scope == "node"
-        if kind == "broadcast" and node_only:  # Horovod then counts ranks within the node.
-            details["root"] = process_set.ranks.index(details["root"])
+        if kind == "broadcast" and node_only:  # Horovod may count ranks within the node.
+            details["root"] = set_of_horovod.ranks[process_set.ranks.index(details["root"])]
         if name is None:
             # Horovod's own numbers differ between ranks once one rank has made more calls.
             number = -1 - set_of_horovod.process_set_id

@@ -70,7 +70,15 @@ class NodeProcessSet(ProcessSet):
     def __init__(self, ranks: Iterable[int], set_of_horovod: Any) -> None:
         super().__init__(list(ranks))
         self.set_of_horovod = set_of_horovod
-        self.process_set_id = set_of_horovod.process_set_id
+
+    @property
+    def process_set_id(self) -> int:
+        """Horovod's number of the set, which a restart of Horovod changes."""
+        return int(self.set_of_horovod.process_set_id)
+
+    @process_set_id.setter
+    def process_set_id(self, _: int | None) -> None:
+        """Do nothing: the node's set is neither added nor removed."""
 
 
 global_process_set = ProcessSet([])

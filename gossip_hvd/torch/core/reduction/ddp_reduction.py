@@ -41,7 +41,7 @@ class DdpReduction(NodeReduction):
     ) -> None:
         super().__init__(named, options, reducers, listener)
         self._model, self._pause, self._expected = model, ExitStack(), False
-        self._following, self._any_joined = False, any_joined
+        self._any_joined = any_joined
         self._complete_bundles: set[int] = set()
         self._queue: list[Bundle] | None = None
         self._beside_ddp, self._left_to_ddp = False, set[int]()
@@ -83,14 +83,6 @@ class DdpReduction(NodeReduction):
         with super().paused(), self._pause:
             yield
 
-    def follow(self) -> None:
-        """Take part in one reduction without data; this rank's zeros count as unused."""
-        self._following = True
-        try:
-            super().follow()
-        finally:
-            self._following = False
-
     def _forget(self) -> None:
         super()._forget()
         self._complete_bundles, self._queue = set(), None
@@ -130,7 +122,7 @@ class DdpReduction(NodeReduction):
             super()._reduce()
             return
         members = [p for bundle in self._bundles for _, p in bundle.members]
-        mine = [p.grad is not None and not self._following for p in members]
+        mine = [p.grad is not None and not self._following for p in members]  # Zeros are unused.
         used = torch.tensor(mine, dtype=torch.int32, device="cpu")
         model, name = self._model, f"{self._reducers.prefix}.used"
         everywhere = model.present_method.needs.replicated and not model.session.roster.stays_alone

@@ -15,6 +15,7 @@ from gossip_hvd.buffer.layout import bucket_bytes
 from gossip_hvd.engine.flights.backward import is_worth_predicting
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Calls, Facts
+from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.torch.core.operations.backend import horovod, watched
 from gossip_hvd.torch.core.operations.precision import host_float64
 
@@ -58,6 +59,7 @@ class Reducers:
 
     Attributes:
         process_set: Horovod's; None for a node of one rank, which has nothing to reduce.
+        all_ranks: the host library's set of all ranks; None if ``method="auto"`` cannot use it.
         weight: of this rank's samples.
         sharded: whether PyTorch reduces some of the gradients.
         shard_set: Horovod's set of this site's ranks with the same shards; None if there is one.
@@ -73,6 +75,8 @@ class Reducers:
         session = self._session = model.session
         self._ranks: Sequence[int] = session.node_ranks
         self.process_set = session.process_sets["torch"]
+        self._model = model
+        self.all_ranks = model.host.span and model.host.span.all_ranks
         summed = op == horovod.Sum
         self._of_node = functools.partial(model.gradient_scale, summed=summed)
         self._fixed = None if model.scale_changes(summed=summed) else self._of_node()
@@ -86,6 +90,15 @@ class Reducers:
         self.cuts = _first_names_of_buckets(model) if may_cut else set()
         self.prefix, self.calls = model.key, Calls(f"{model.key} gradients")
         session.watch.activity.calls.add(self.calls)
+
+    def begin(self) -> HostAllReduce | None:
+        """Begin a reduction or one of its passes; return its method if it spans all ranks."""
+        return self._model.host.begin(self._model.present_method)
+
+    @property
+    def host_adds_zeros(self) -> bool:
+        """Whether Horovod's own ``join`` takes part for a rank that is out of data."""
+        return self._session.scope == "world"
 
     def scale(self) -> float:
         """What this rank's gradients are multiplied by now; see ``Model.gradient_scale``."""
@@ -119,7 +132,8 @@ class Reducers:
 
     def awaited(self, what: str) -> Facts:
         """Describe a wait of this rank for the others."""
-        return self._session.waits_for(self._ranks, what, calls=self.calls)
+        ranks = range(self._session.world.size) if self._model.host.current else self._ranks
+        return self._session.waits_for(ranks, what, calls=self.calls)
 
 
 class NodeLoss:

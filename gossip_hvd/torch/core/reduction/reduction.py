@@ -1,4 +1,7 @@
-"""Average a node's gradients with Horovod while backward runs, and say when that is complete."""
+"""Average a node's gradients with Horovod while backward runs, and say when that is complete.
+
+While ``method="auto"`` uses the host library's all-reduce, the same reduction spans all ranks.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +20,7 @@ from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.layout import MAX_BUCKET, bucket_bytes
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Facts
+from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.profiling import REDUCE, in_range
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.hooks.outermost import at_end_of_backward
@@ -42,11 +46,15 @@ from gossip_hvd.torch.core.reduction.gradients import (
     bundles_of,
     gradients_of,
 )
+from gossip_hvd.torch.core.reduction.host_library import HostWait, is_wider_than_fp16
 from gossip_hvd.torch.core.reduction.reducers import Reducers, ReductionOptions
 
 NATIVE = {torch.float16, torch.float32, torch.float64}
 PAUSED = sys.maxsize
 """As a number of backward passes to wait for: the reduction is paused."""
+
+SMALLEST_BUCKET = 4 << 20
+"""Bytes of an all-reduce of ``torch.distributed`` between nodes, where each costs round trips."""
 
 
 class Listener(Protocol):
@@ -69,6 +77,9 @@ class Listener(Protocol):
 
     def reducing(self) -> None:
         """This rank's part of a reduction is under way; before any wait."""
+
+    def waited_for_host(self, seconds: float) -> None:
+        """A reduction over all ranks has ended so long after backward."""
 
     def reduced(self) -> None:
         """All gradients have been averaged over the node."""
@@ -100,7 +111,9 @@ class NodeReduction:
         listener: Listener,
     ) -> None:
         self.options, self._reducers = options, reducers
-        self._process_set = reducers.process_set
+        self._process_set = reducers.process_set  # of the present reduction
+        self._host: HostAllReduce | None = None  # by which that spans all ranks
+        self._host_wait, self._following = HostWait(), False
         self._arguments = options.arithmetic
         self._reduced: dict[int, torch.Tensor | None] = {}
         self._averaged = AveragedGradients(reducers.scales)
@@ -129,7 +142,32 @@ class NodeReduction:
         by_torch = self._process_set is not None and self.options.as_ddp
         largest = BUCKET if by_torch else MAX_BUCKET
         total = sum(p.numel() * p.element_size() for _, p in named)
+        if self._host:  # Horovod fuses whatever is ready.
+            return max(bucket_bytes(total, BUCKET), SMALLEST_BUCKET) if by_torch else largest
         return bucket_bytes(total, largest) if self._reducers.overlaps else largest
+
+    def _choose_ranks(self) -> None:
+        """Let the next operations span all ranks or the node, as the model's method says."""
+        host, before = self._reducers.begin(), self._host
+        self._host = host
+        self._process_set = self._reducers.all_ranks if host else self._reducers.process_set
+        if (host is None) != (before is None):
+            self._bundle_again()
+            self.forget_kinds()
+
+    def _bundle_again(self) -> None:
+        """Cut bundles for the present ranks; nodes of other sizes have had other ones."""
+        named = [member for bundle in self._bundles for member in bundle.members]
+        cuts = () if self._host else self._reducers.cuts
+        self._bundles = bundles_of(named, self.options.groups, self._bundle_bytes(named), cuts)
+        self._bundle_of = {id(p): b for b in self._bundles for _, p in b.members}
+
+    def forget_kinds(self) -> None:
+        """Ask again which gradients are sparse: the ranks that reduce may know different ones."""
+        if self._process_set is None or self.options.sparse_as_dense:
+            self._unknown = set()
+        elif self._host:
+            self._unknown = {*self.hooked}
 
     def add(self, named: Sequence[Named]) -> None:
         """Reduce the gradients of these parameters too, from now on."""
@@ -212,8 +250,11 @@ class NodeReduction:
             for _, parameter in bundle.members:
                 if parameter.requires_grad:
                     parameter.grad = self._zeros(parameter)
-        self._done_passes = self.passes - 1
-        self._at_end_of_backward()
+        self._done_passes, self._following = self.passes - 1, True
+        try:
+            self._at_end_of_backward()
+        finally:
+            self._following = False
 
     def _on_gradient(self, parameter: torch.Tensor) -> None:
         # A model on several devices, or partly on the CPU, has a backward thread for each.
@@ -246,6 +287,7 @@ class NodeReduction:
         what had begun.
         """
         self._forget()
+        self._choose_ranks()
         ending = functools.partial(self._at_end_of_backward)
         self._ending = weakref.ref(ending)
         # FSDP and DDP end their reductions in such a function, which may be queued later.
@@ -273,7 +315,7 @@ class NodeReduction:
         if not self._begun:
             self._begun = True
             listener.begins()
-        while under_way:
+        while under_way and not self._host:  # No round reads those, so backward need not wait.
             launched, newest = under_way[0], under_way[-1]
             # Hooks run ahead of a GPU, so they would hardly ever find an operation complete. The
             # host waits for the newest one only, which names a stalled peer.
@@ -338,11 +380,15 @@ class NodeReduction:
         if self._done_passes >= self.passes:
             self._reduce()
         else:
-            self._averaged.grown = self._complete and self._process_set is not None
+            self._averaged.grown = self._complete and self._reducers.process_set is not None
 
     def _reduce(self) -> None:
         """Reduce every gradient, those under way included, and wait."""
         self._done_passes = 0
+        if not self._begun:
+            self._choose_ranks()
+        if self._host and self._bundles:
+            self._host_wait.start(self._bundles[0].members[0][1].device)
         self.hook_new()
         changed = self._final.learn([one for bundle in self._bundles for one in bundle.members])
         asked = self._ask_kinds()
@@ -353,14 +399,26 @@ class NodeReduction:
             self._learn_kinds(*asked)
             self._launch_rest(but=set())
         self._announce(wait=True)
-        self._begun = False
+        while self._under_way:  # Only those over all ranks are left.
+            self._collect(self._under_way.popleft())
+        self._begun, averaged = False, list[Named]()
         for launched in self._taken():
             self._finish(launched)
+            averaged += launched.members
             if changed:  # perhaps after its result had been collected
                 self._require_unchanged(launched)
         self._final.forget_pass()
         self._complete = True
+        try:
+            self._report_end()
+        finally:  # Only now: an all-reduce between nodes fills zeros, and replaces sparse ones.
+            self._leave(averaged)
+
+    def _report_end(self) -> None:
+        seconds = self._host_wait.stop() if self._host else None
         if (listener := self._listener()) is not None:
+            if seconds is not None:
+                listener.waited_for_host(seconds)
             listener.reduced()
 
     def _average_replaced(self) -> None:
@@ -374,9 +432,16 @@ class NodeReduction:
         if not (replaced or self._averaged.grown):
             return
         dropped = [p for p in members if p.grad is None]
-        self._launch_rest(but=set())
-        for launched in self._taken():
-            self._finish(launched)
+        # Other nodes may have replaced none, and Horovod may no longer reach them.
+        before = self._host, self._process_set
+        self._host, self._process_set = None, self._reducers.process_set
+        try:
+            self._launch_rest(but=set())
+            for launched in self._taken():
+                self._finish(launched)
+                self._leave(launched.members)
+        finally:
+            self._host, self._process_set = before
         self._final.forget_pass()
         for parameter in dropped:
             parameter.grad = None
@@ -403,13 +468,14 @@ class NodeReduction:
             The parameters, the greatest kind of each over the node, and Horovod's handle; None
             where all kinds are known.
         """
-        if not self._unknown:
+        if not self._unknown or self._is_joined_in_horovod:
             return None
         members = [entry for bundle in self._bundles for entry in bundle.members]
         asked = [(n, p) for n, p in members if p.requires_grad and id(p) in self._unknown]
         if not asked:
             return None
-        mine = [sparse.kind_of(p.grad) for _, p in asked]
+        known = {key: sparse.DENSE + dims for key, dims in self._sparse.items()}
+        mine = [known.get(id(p)) or sparse.kind_of(p.grad) for _, p in asked]
         kinds = torch.tensor(mine, dtype=torch.int32, device="cpu")
         how = {"op": hvd.Max, "process_set": self._process_set}
         return (
@@ -476,8 +542,13 @@ class NodeReduction:
     def _set_of(self, parameter: torch.Tensor) -> Any:
         """Horovod's set of the ranks that average this gradient; None if nobody else has it."""
         if not is_dtensor(parameter):
-            return self._process_set
+            return None if self._is_joined_in_horovod else self._process_set
         return self._reducers.shard_set if local(parameter).numel() else None
+
+    @property
+    def _is_joined_in_horovod(self) -> bool:
+        """Whether this rank must start no operation over all ranks; it steps with its zeros."""
+        return self._following and self._host is not None and self._reducers.host_adds_zeros
 
     def _prepare(self, member: Named, gradient: torch.Tensor) -> tuple[torch.Tensor, Any]:
         """What Horovod reduces in place for one gradient."""
@@ -490,6 +561,8 @@ class NodeReduction:
             sums_bfloat16 = getattr(hvd, "sums_bfloat16", None)  # Horovod itself does not.
             tensor = tensor if sums_bfloat16 and sums_bfloat16(tensor) else tensor.float()
         compressed, context = self.options.compression.compress(tensor)
+        if self._host and self._host.fp16 and is_wider_than_fp16(gradient):
+            compressed = compressed.half()  # ``_decompress`` copies it back.
         compressed = countable(on_supported_device(compressed), "the gradient of", member[0])
         return compressed.contiguous(), context
 
@@ -569,8 +642,11 @@ class NodeReduction:
         self._collect(launched)
         if self.options.op == hvd.Sum:
             self._reduced |= {id(p): p.grad for _, p in launched.members}
-        if self._process_set is not None or self._reducers.scales():
-            self._averaged.leave(launched.members)
+
+    def _leave(self, members: Sequence[Named]) -> None:
+        """Remember the averaged gradients, to tell them from those that the program sets."""
+        if self._reducers.process_set is not None or self._reducers.scales():
+            self._averaged.leave(member for member in members if member[1].grad is not None)
 
     def _zeros(self, parameter: torch.Tensor) -> torch.Tensor:
         """A gradient of zero, of the kind that the others have."""
@@ -582,6 +658,8 @@ class NodeReduction:
     @in_range(REDUCE)
     def _wait(self, launched: Launched) -> list[Any]:
         """What the handles give."""
+        if self._host and launched.orders_streams():  # As under DDP, only the GPU waits.
+            launched.has_ended(in_stream=True)
         return launched.wait(functools.partial(self._facts, launched.members))
 
     def _facts(self, members: Sequence[Named]) -> Facts:

@@ -157,6 +157,10 @@ class Training:
         if model.method.needs_loss and not self.parameters.resting:
             self.loss.begin()
 
+    def waited_for_host(self, seconds: float) -> None:
+        """The host library has averaged over all ranks, and kept the step waiting so long."""
+        self.model.engine.tuner.timer.waited_for_host(seconds)
+
     def reduced(self) -> None:
         """The node has averaged its gradients."""
         if self._early and self._early.is_holding:

@@ -26,6 +26,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.agreement import gather_values, require_agreement
 from gossip_hvd.job.context import Session
+from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.methods.plan import BACKWARD, GRADIENTS
 from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.torch.core.device import cuda
@@ -178,7 +179,10 @@ class TrainedParameters:
     @property
     def early(self) -> ReadyGradients | None:
         """What the next round sends during backward; None if it sends nothing."""
-        is_mean = GRADIENTS in self._model.present_method.writes
+        method = self._model.present_method
+        if isinstance(method, HostAllReduce):
+            return None
+        is_mean = GRADIENTS in method.writes
         return self._gradients if is_mean else self._predictions
 
     def share(self) -> None:

@@ -31,6 +31,7 @@ from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
 from gossip_hvd.torch.core.operations.backend import horovod
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor, refuse_fsdp1
 from gossip_hvd.torch.core.reduction.gradients import Named
+from gossip_hvd.torch.core.reduction.host_library import connect_host
 from gossip_hvd.torch.core.reduction.reducers import ReductionOptions
 from gossip_hvd.torch.core.step.events import Training
 from gossip_hvd.torch.core.step.parameters import (
@@ -122,6 +123,8 @@ class TorchGossip(Trained):
                 require_shardable(model, reduction.op, copies.keys)
             require_same_placement(current, (p for _, p in named), world=model.delegated)
             require_own_cards(current, (p for _, p in named), world=model.delegated)
+            compresses = given.compression != "none"
+            connect_host(model, [p for _, p in named], reduction.op, compresses=compresses)
             return model
 
         # From now on its reductions and steps are followed.

@@ -1,0 +1,92 @@
+"""Decides for each reduction of a model whether the host library averages over all ranks.
+
+It does so only if the method is a ``HostAllReduce`` *and* the model is a user of the job's
+``HostSpan``. A model becomes a user, or ceases to be one, only when it is built and after its
+reductions, where all ranks are at the same point. So all ranks decide alike, even if one has run a
+skipped step's round later than the others. In any other reduction under that method the ranks of a
+node average as usual, and the round is this library's exact all-reduce.
+"""
+
+from __future__ import annotations
+
+from gossip_hvd.job.host_span import HostSpan
+from gossip_hvd.methods import Method
+from gossip_hvd.methods.host_allreduce import HostAllReduce
+from gossip_hvd.tuning.config import HostLibrary
+
+MOST_REFUSALS = 3
+"""After so many failed attempts in a row to span all ranks, the library is no longer offered."""
+
+
+class HostReduction:
+    """One model's use of the host library; ``key`` is the model's.
+
+    Attributes:
+        span: of the model's framework; None if it can never reach all ranks.
+        current: the method by which the reduction under way spans all ranks; None if it does not.
+    """
+
+    def __init__(self, key: str) -> None:
+        self._key = key
+        self.span: HostSpan | None = None
+        self.current: HostAllReduce | None = None
+        self._library: HostLibrary | None = None
+        self._refusals = self._reductions_without = self._uses_by_others = 0
+
+    def connect(self, span: HostSpan | None, *, serves: bool, offers_fp16: bool) -> None:
+        """Say whether the library can average this model's gradients; equal on all ranks."""
+        self.span = span
+        self._library = HostLibrary(span.name, offers_fp16) if span and serves else None
+
+    def library(self) -> HostLibrary | None:
+        """Return the library that the tuner may choose; see ``GossipSupport``."""
+        return self._library if self._refusals < MOST_REFUSALS else None
+
+    def chosen(self, method: Method) -> HostAllReduce | None:
+        """Return the method if the next reduction under it spans all ranks; else None."""
+        is_user = self.span is not None and self._key in self.span.users
+        return method if is_user and isinstance(method, HostAllReduce) else None
+
+    def begin(self, method: Method) -> HostAllReduce | None:
+        """Begin a reduction, or another backward pass of it; return ``current``."""
+        self.current = self.chosen(method)
+        if self.span and self.current:
+            self.span.begin_reduction(self._key)
+        return self.current
+
+    def follow(self, method: Method) -> None:
+        """Prepare the span for the next reduction, which has this method; all ranks must call."""
+        span, self.current = self.span, None
+        if span is None:
+            return
+        span.reducing.discard(self._key)
+        if isinstance(method, HostAllReduce) and self.library():
+            self._use(span)
+        else:
+            self._leave(span)
+
+    def _use(self, span: HostSpan) -> None:
+        if self._key not in span.users:
+            span.widen(self._key)
+            span.uses[self._key] += 1
+            self._refusals = 0 if self._key in span.users else self._refusals + 1
+        self._reductions_without = 0
+        self._is_used_by_others(span)
+
+    def _leave(self, span: HostSpan) -> None:
+        """Try to narrow the span at once, and then after 1, 2, 4, … reductions.
+
+        Another user keeps it wide only while it trains: the program may have dropped its optimizer.
+        """
+        span.users.discard(self._key)
+        count = self._reductions_without
+        self._reductions_without += 1
+        if count.bit_count() <= 1:
+            is_used = self._is_used_by_others(span)
+            span.narrow(is_needed=bool(span.users) and is_used)
+
+    def _is_used_by_others(self, span: HostSpan) -> bool:
+        """Return whether another model has used the span since the last call."""
+        before = self._uses_by_others
+        self._uses_by_others = span.uses.total() - span.uses[self._key]
+        return self._uses_by_others > before
