@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from gossip_hvd import messages
 from gossip_hvd.adapter import effects
+from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.compiled import compile_ahead
 from gossip_hvd.buffer.layout import Layout, bucket_bytes
@@ -40,14 +41,11 @@ class GossipSupport(NamedTuple):
     """What ``method="auto"`` must know of an adapter, to decide whether the job may gossip.
 
     Attributes:
-        why_no_merge: returns why the optimizer's state has no mean over nodes; empty if it has.
-            It must not keep the adapter alive.
         overlaps: whether gossip could send during backward.
         host: returns the library that can average over all ranks; None if none can. It may
             turn None during a job, after the same round on all ranks.
     """
 
-    why_no_merge: Callable[[], str]
     overlaps: bool
     host: Callable[[], HostLibrary | None] = lambda: None
 
@@ -62,7 +60,7 @@ class EngineFactory:
         corrected_model: the model's number if ``lr_correction`` is on, and otherwise None.
 
     Attributes:
-        optimizer_kind: tells the tuner how many steps the optimizer needs under gossip.
+        facts: what is known of the optimizer by now.
     """
 
     def __init__(
@@ -80,7 +78,24 @@ class EngineFactory:
         self._arguments, self._record = arguments, record
         self._sharded, self._corrected_model = sharded, corrected_model
         self._new_engine = current.add_model(method, options.nan_policy)
-        self.optimizer_kind = OptimizerKind.SGD
+        self.facts = OptimizerFacts()
+        self._tuners: weakref.WeakSet[Tuner] = weakref.WeakSet()
+
+    def set_facts(self, facts: OptimizerFacts) -> None:
+        """Take what the adapter has found out about the optimizer, also for the running tuner."""
+        self.facts = facts
+        for tuner in self._tuners:
+            tuner.optimizer = self._optimizer_kind
+
+    @property
+    def _optimizer_kind(self) -> OptimizerKind:
+        """Tells the tuner how many steps the optimizer needs under gossip."""
+        if self.facts.responses is None or self.facts.is_linear:
+            return OptimizerKind.SGD
+        return OptimizerKind.ADAPTIVE if self._corrected_model is None else OptimizerKind.CORRECTED
+
+    def _why_no_merge(self) -> str:
+        return self.facts.why_no_merge()
 
     @property
     def batch_bytes(self) -> int:
@@ -125,7 +140,8 @@ class EngineFactory:
                 drift_correction=options.drift_rules_on(len(cluster.nodes)),
             )
 
-        tuner = choose_tuner(method, options, self.optimizer_kind, support)
+        tuner = choose_tuner(method, options, self._optimizer_kind, self._why_no_merge, support)
+        self._tuners.add(tuner)
         if tuner.changes_options and not self._session.roster.stays_alone:
             compile_ahead()
         if before is not None:
@@ -170,7 +186,11 @@ class EngineFactory:
 
 
 def choose_tuner(
-    method: Method, options: EngineOptions, optimizer: OptimizerKind, support: GossipSupport
+    method: Method,
+    options: EngineOptions,
+    optimizer: OptimizerKind,
+    why_no_merge: Callable[[], str],
+    support: GossipSupport,
 ) -> Tuner:
     """Return the tuner for the options that are ``"auto"``; without any, it only measures."""
     say = partial(messages.inform, "auto", where="rank_0")
@@ -180,7 +200,7 @@ def choose_tuner(
     segments = AUTO if options.auto_segments else None
     asked = ExchangeConfig(plain_name(options.timing), options.wire_dtype, segments)
     if options.is_auto_method:
-        common |= {"why_no_merge": support.why_no_merge, "gossip_overlaps": support.overlaps}
+        common |= {"why_no_merge": why_no_merge, "gossip_overlaps": support.overlaps}
         return MethodTuner(method, asked._replace(method=AUTO), say, **common)
     if AUTO in asked and not method.reduces_late(of_method(asked.timing)):
         return LinkTuner(method, asked, say, times_peers=options.is_auto_recipe, **common)

@@ -42,7 +42,6 @@ from gossip_hvd.job.context import Session
 from gossip_hvd.methods import AllReduce, Method
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.transport.recorder import Recorder
-from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 _counter = itertools.count()
 
@@ -200,13 +199,6 @@ class Model:
         """Whether the job is to be told of short steps; an outer optimizer lengthens them."""
         is_open = self.options.lr_correction is None
         return self.has_local_steps and is_open and not self.method.anchored
-
-    def note_optimizer(self, *, is_linear: bool) -> None:
-        """Tell the tuner whether the optimizer is known to step as SGD does."""
-        adaptive = OptimizerKind.CORRECTED if self.corrects_lr else OptimizerKind.ADAPTIVE
-        self.factory.optimizer_kind = OptimizerKind.SGD if is_linear else adaptive
-        if self._built is not None:
-            self.engine.tuner.optimizer = self.factory.optimizer_kind
 
     def cannot_correct_lr(self, optimizer: str, cause: str) -> None:
         """Warn that ``lr_correction`` has no effect with the optimizer of this name."""

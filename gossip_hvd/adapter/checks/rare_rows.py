@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossip_hvd.adapter.checks.check import Check
+from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.sampling.sampler import Values
 from gossip_hvd.adapter.sampling.samples import RAREST, Sample, TableGradient
 from gossip_hvd.advice import either, name_of
@@ -58,7 +59,7 @@ class RareRows(Check):
     def on_added_weights(self, sample: Sample) -> None:  # noqa: D102
         self._first_looks = STEPS
 
-    def on_tables(self, tables: Sequence[TableGradient], optimizer: str) -> None:  # noqa: D102
+    def on_tables(self, tables: Sequence[TableGradient]) -> None:  # noqa: D102
         self._first_looks, self._looked_at = self._first_looks - 1, self.sampler.total
         self.is_undecided = False
         for table in tables:
@@ -70,7 +71,7 @@ class RareRows(Check):
             in_a_row = self._rare_batches(table)
             if in_a_row < (AT_FIRST if self._first_looks >= 0 else LATER):
                 self.is_undecided = self.is_undecided or in_a_row > 0
-            elif self._report(table, optimizer):
+            elif self._report(table):
                 self.sampler.unsubscribe(self)
                 return
             else:
@@ -85,10 +86,12 @@ class RareRows(Check):
         self._last[table.name] = used, in_a_row
         return in_a_row
 
-    def _report(self, table: TableGradient, optimizer: str) -> bool:
+    def _report(self, table: TableGradient) -> bool:
         """Report the harm that rare rows do; return whether there is any."""
         used, rows = np.unique(table.rows).size, table.shape[0]
-        learns_less = self.sampler.gossips and "SGD" not in optimizer
+        model = self.sampler.model()
+        optimizer = model.factory.facts if model else OptimizerFacts()
+        learns_less = self.sampler.gossips and not optimizer.is_linear
         wasteful = bool(table.is_sparse and np.prod(table.shape) >= LARGE and used * UNUSED < rows)
         reason = f"a batch uses {used} of the {rows} rows of {table.name!r}"
         harms = [self._learning(optimizer)] * learns_less + [self._traffic()] * wasteful
@@ -99,11 +102,13 @@ class RareRows(Check):
             self.warn(text)
         return bool(harms)
 
-    def _learning(self, optimizer: str) -> str:
+    def _learning(self, optimizer: OptimizerFacts) -> str:
+        learn = "learn" if optimizer.responses or optimizer.rule else "may learn"
         return (
-            f"With {optimizer} and method {self.method.name!r} such rare rows learn more slowly "
-            "than with Horovod: an optimizer that normalizes gradients moves a row by one step on "
-            "the node that has used it, and mixing divides this step by the number of nodes. Pass "
+            f"With {optimizer.name} and method {self.method.name!r} such rare rows {learn} more "
+            "slowly than with Horovod: an optimizer that normalizes gradients moves a row by one "
+            "step on the node that has used it, and mixing divides this step by the number of "
+            "nodes. Pass "
             f'method="auto" to {name_of("DistributedOptimizer")}, or train the table with SGD.'
         )
 

@@ -76,8 +76,8 @@ class Subscriber:
     def on_added_weights(self, sample: Sample) -> None:
         """These weights are trained from this reduction on, and were not before."""
 
-    def on_tables(self, tables: Sequence[TableGradient], optimizer: str) -> None:
-        """These are the gradients of all tables; ``optimizer`` is the name of its class."""
+    def on_tables(self, tables: Sequence[TableGradient]) -> None:
+        """These are the gradients of all tables."""
 
     def on_step(self, reading: Reading | None) -> None:
         """The optimizer steps. A gradient tape reports the same step once more."""
@@ -254,9 +254,9 @@ class StepSampler:
         if sample is not None:
             self.publish(methodcaller("on_added_weights", sample))
 
-    def saw_tables(self, tables: Sequence[TableGradient], optimizer: str) -> None:
-        """Report the gradients of all tables, and the name of the optimizer's class."""
-        self.publish(methodcaller("on_tables", tables, optimizer), Values.TABLES)
+    def saw_tables(self, tables: Sequence[TableGradient]) -> None:
+        """Report the gradients of all tables."""
+        self.publish(methodcaller("on_tables", tables), Values.TABLES)
 
     def stepping(self, reading: Reading | None = None) -> None:
         """Count a step of the optimizer, with its hyperparameters if they are wanted."""

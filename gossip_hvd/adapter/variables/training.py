@@ -20,6 +20,7 @@ from gossip_hvd.adapter.checks.one_model import TrainedWeights, sampled
 from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.engine_factory import GossipSupport
 from gossip_hvd.adapter.model import Callbacks, Model
+from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.option_facts import facts_of
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, run_all_pending
@@ -70,6 +71,7 @@ class Wrapping:
     passes: int = 1
     ignored: tuple[str, ...] = ()
     texts: Mapping[str, str | None] = field(default_factory=dict)  # what a model's file stores
+    optimizer: OptimizerFacts = field(default_factory=OptimizerFacts)
 
 
 def backend_variable(variable: Any) -> Any:
@@ -128,6 +130,8 @@ class VariablesTraining:
             merging=MERGING[owner],
             steps_later=owner == "tape",
         )
+        why_no_mean = partial(_why_no_mean, weakref.ref(self))
+        self.model.factory.set_facts(replace(wrapping.optimizer, why_no_mean=why_no_mean))
         self.framework, self._segments, self.owner = framework, segments, owner
         self.seconds = 0.0
         self.optimizer: Callable[[], Any] = lambda: None
@@ -154,7 +158,7 @@ class VariablesTraining:
         self.overlap: BackwardOverlap | None = None
         self._merged_at = self._equal_at = 0
         self._in_order = self._has_all_reduced = False
-        self._support = GossipSupport(partial(_why_no_merge, weakref.ref(self)), overlaps=False)
+        self._support = GossipSupport(overlaps=False)
         self._differing: set[int] = set()  # gradients that only some ranks had
         self._traced: dict[tuple[int, ...], list[int]] = {}
         self._memory: Memory | None = None
@@ -547,7 +551,7 @@ class VariablesTraining:
         return tuple(dict.fromkeys((*self.model.method.writes, *self.model.method.reads)))
 
 
-def _why_no_merge(training: Callable[[], VariablesTraining | None]) -> str:
+def _why_no_mean(training: Callable[[], VariablesTraining | None]) -> str:
     optimizer = alive.optimizer() if (alive := training()) else None
     if optimizer is None:
         return "a gradient tape cannot reach the optimizer's state, which gossip would leave apart"

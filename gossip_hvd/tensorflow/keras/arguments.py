@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from importlib import import_module
-from typing import Any, cast
+from typing import Any
 
 import keras
 
 from gossip_hvd import messages
-from gossip_hvd.adapter.options import EngineOptions, require_reducible
+from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
+from gossip_hvd.adapter.options import require_reducible
 from gossip_hvd.adapter.variables.framework import Framework, NodeAverage
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
@@ -21,7 +21,6 @@ from gossip_hvd.tensorflow.keras.versions import (
     BUFFERS,
     CLIPS_EACH_PASS,
     MULTI,
-    is_optimizer,
     unscaled,
     version_of,
 )
@@ -185,7 +184,7 @@ def history_of(
     return found
 
 
-def fitted(method: Method, optimizer: Any) -> Method:
+def fitted(method: Method, optimizer: Any, facts: OptimizerFacts) -> Method:
     """The method, adapted to this optimizer.
 
     Raises:
@@ -193,8 +192,8 @@ def fitted(method: Method, optimizer: Any) -> Method:
             have in the same form.
     """
     inner = unscaled(optimizer)
-    made = method.fitted(type(inner).__name__).with_momentum(_momentum_of(inner))
-    if is_optimizer(inner, "SGD") and (reason := why_no_keras_sgd(made)):
+    made = facts.fit_method(method)
+    if facts.rule == "SGD" and (reason := why_no_keras_sgd(made)):
         raise ConfigError(reason)
     if made.needs_rate and isinstance(inner, MULTI):
         raise ConfigError(
@@ -206,20 +205,3 @@ def fitted(method: Method, optimizer: Any) -> Method:
             "none, or several. Use a method that does not, such as 'crossover' or 'allreduce'."
         )
     return made
-
-
-def fitted_options(options: EngineOptions, method: Method, optimizer: Any) -> EngineOptions:
-    """The options, adapted to this optimizer."""
-    inner = unscaled(optimizer)
-    return options.for_optimizer(method, type(inner).__name__, _momentum_of(inner))
-
-
-def _momentum_of(optimizer: Any) -> float:
-    """The optimizer's momentum or β₁; 0 if it has none, Nesterov's, or one that is no number."""
-    if getattr(optimizer, "use_ema", False) and getattr(optimizer, "ema_overwrite_frequency", None):
-        return 0.0  # Some of its steps are jumps, which no lead may multiply.
-    found = getattr(optimizer, "beta_1", None)
-    found = getattr(optimizer, "momentum", None) if found is None else found
-    with suppress(Exception):  # It may be a function, or a variable inside a graph.
-        return 0.0 if getattr(optimizer, "nesterov", False) else float(cast(float, found))
-    return 0.0

@@ -164,9 +164,8 @@ def _probe(
     if sampled and sampler.chooses_method:
         found["own"] = _sample_gradients(sampled, own, variables)
     as_stepped = _as_stepped(training, optimizer, sampled, grads, variables, found)
-    names, (leaves, _) = list(sampled), _leaves(optimizer)
+    names = list(sampled)
     epsilons = [float(ml_dtypes.finfo(_dtype(v)).eps) for v, _ in sampled.values()]  # type: ignore[no-untyped-call]
-    kind = type(leaves[0] if len(leaves) == 1 else optimizer).__name__
 
     def on_host(values: dict[str, Any]) -> bool:
         gradient = _from_tapes.pop(sampler, None) if of_tape else values.get("used")
@@ -174,7 +173,7 @@ def _probe(
             gradient = values.get("own")
         if sampler.wants(Values.TABLES):  # first, since the verdict on the data waits for it
             with sampler.reading(Values.TABLES):
-                sampler.saw_tables([_table(values, name, *tables[name]) for name in tables], kind)
+                sampler.saw_tables([_table(values, name, *tables[name]) for name in tables])
         if names and gradient is not None and sampler.wants(Values.STEP):
             with sampler.reading(Values.STEP):
                 rows = gradient, values["used"], values["before"], values["after"]

@@ -15,7 +15,6 @@ from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.weights.optimizer_state import Entries
 from gossip_hvd.tensorflow.keras.nesting import variables_of
 from gossip_hvd.tensorflow.keras.versions import ops, version_of
-from gossip_hvd.tensorflow.keras.weight_copies import why_overwritten
 from gossip_hvd.tensorflow.variables import dtype_name
 
 
@@ -40,7 +39,7 @@ class KerasOptimizerState:
             if not (is_number or ("float" in dtype and shape in shapes)):
                 kind = type(optimizer).__name__
                 return f"the state {variable.name!r} of {kind} has no mean over the nodes"
-        return why_overwritten(optimizer)
+        return ""
 
     def read(self) -> list[Entries]:
         """Return one entry for each variable."""

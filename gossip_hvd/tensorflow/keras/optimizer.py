@@ -29,7 +29,6 @@ from gossip_hvd.methods import Method
 from gossip_hvd.tensorflow.keras.arguments import (
     accumulate,
     fitted,
-    fitted_options,
     node_average,
     require_eager_tensorflow,
     warn_of_rounds_without_update,
@@ -41,6 +40,7 @@ from gossip_hvd.tensorflow.keras.distributed import (
     make_ordinary,
     wrapping_of,
 )
+from gossip_hvd.tensorflow.keras.examination import examine
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.saved_arguments import texts_of
 from gossip_hvd.tensorflow.keras.versions import MULTI, version_of
@@ -172,8 +172,9 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         }
     )
     chosen, engine, start = choose(method, options, segments=segments)
-    chosen = fitted(chosen, optimizer)
-    engine = fitted_options(engine, chosen, optimizer)
+    facts = examine(optimizer, chosen, engine)
+    chosen = fitted(chosen, optimizer, facts)
+    engine = facts.fit_options(engine, chosen)
     # The optimizer takes them on, and joins those of the other ranks.
     if name is not None:
         version_of(optimizer).rename(optimizer, name)
@@ -181,7 +182,9 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
     if version_of(optimizer).compile_wraps_scaler and not isinstance(optimizer, MULTI):
         optimizer = _with_loss_scaling(optimizer)
     ignored = names_given(device_dense=device_dense, device_sparse=device_sparse)
-    wrapping = Wrapping(chosen, engine, segments, how, backward_passes_per_step, ignored, texts)
+    wrapping = Wrapping(
+        chosen, engine, segments, how, backward_passes_per_step, ignored, texts, facts
+    )
     distribute(optimizer, wrapping)
     optimizer.enter_job()
     start.announce(len(current.cluster.nodes))

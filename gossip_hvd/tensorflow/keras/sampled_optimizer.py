@@ -14,7 +14,7 @@ import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.tensorflow.keras.backend import framework
-from gossip_hvd.tensorflow.keras.step_responses import new_twin, twin_config
+from gossip_hvd.tensorflow.keras.sandbox import built_for, plain_twin_of
 from gossip_hvd.tensorflow.keras.unaveraged import step_of
 from gossip_hvd.tensorflow.keras.versions import ops, version_of
 
@@ -57,10 +57,9 @@ class SampledOptimizer:
     def _twin(self, shape: tuple[int, ...]) -> tuple[Any, Any]:
         known = _twins.get(self._optimizer)
         if known is None or tuple(known[1].shape) != shape:
-            twin = new_twin(*twin_config(self._optimizer))
-            weights = version_of(twin).variable(np.zeros(shape, np.float32), "float32", "kernel")
+            twin = plain_twin_of(self._optimizer)
             with step_of(twin):
-                version_of(twin).build(twin, [weights])
+                (weights,) = built_for(twin, np.zeros(shape, np.float32), "float32", "kernel")
             known = _twins[self._optimizer] = twin, weights
         return known
 

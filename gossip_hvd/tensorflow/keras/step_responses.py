@@ -7,7 +7,7 @@ says with which gradients, and what follows from the steps.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -23,15 +23,10 @@ from gossip_hvd.lr_correction.response import (
     step_follows_rate,
 )
 from gossip_hvd.tensorflow.keras.nesting import nested
+from gossip_hvd.tensorflow.keras.sandbox import Sandbox, class_of, plain_config
 from gossip_hvd.tensorflow.keras.steps import outside_the_trace
 from gossip_hvd.tensorflow.keras.unaveraged import step_of
-from gossip_hvd.tensorflow.keras.versions import is_optimizer, is_stock, ops, version_of
-
-TURNED_OFF = (
-    *("clipnorm", "global_clipnorm", "clipvalue", "weight_decay", "adam_weight_decay"),
-    *("gradient_accumulation_steps", "loss_scale_factor", "ema_overwrite_frequency"),
-)
-"""Options that the small variable is trained without."""
+from gossip_hvd.tensorflow.keras.versions import is_optimizer, is_stock
 
 _responses: weakref.WeakKeyDictionary[Any, list[StepResponse]] = weakref.WeakKeyDictionary()
 
@@ -52,7 +47,10 @@ def responses_of(optimizer: Any, model: Model) -> list[StepResponse]:
         _responses[optimizer] = []  # The dry run's own steps may ask again.
         _responses[optimizer] = _dry_runs(optimizer, model)
     known = _responses[optimizer]
-    model.note_optimizer(is_linear=bool(known) and all(one.is_linear for one in known))
+    if model.factory.facts.responses != frozenset(known):  # A tape learns of its optimizer here.
+        inner = stepping_optimizers(optimizer)
+        name = type(inner[0] if len(inner) == 1 else optimizer).__name__
+        model.factory.set_facts(replace(model.factory.facts, name=name, responses=frozenset(known)))
     return known
 
 
@@ -76,7 +74,7 @@ def _dry_runs(optimizer: Any, model: Model) -> list[StepResponse]:
     if not (model.corrects_lr or all(map(is_stock, inner))):
         return []
     try:
-        with outside_the_trace():
+        with outside_the_trace(), step_of(optimizer):
             return [*map(_dry_run, inner)]
     except Exception as error:  # The class is the user's, and may need more than a toy.
         cause = f"a trial on a small tensor gave {error!r}"
@@ -84,28 +82,10 @@ def _dry_runs(optimizer: Any, model: Model) -> list[StepResponse]:
         return []
 
 
-def twin_config(optimizer: Any) -> tuple[type, dict[str, Any]]:
-    """Return the class and the configuration of an ordinary optimizer that steps alike."""
-    config = optimizer.get_config()
-    config |= {"learning_rate": 1.0, "name": "dry_run"}
-    config |= {name: False for name in ("jit_compile", "use_ema") if name in config}
-    return getattr(optimizer, "_original_class", type(optimizer)), config
-
-
-def new_twin(kind: Any, config: dict[str, Any]) -> Any:
-    """Return an optimizer for the result of ``twin_config``, without clipping and decay."""
-    twin = kind.from_config(dict(config))
-    for name in TURNED_OFF:
-        if isinstance(getattr(twin, name, None), int | float):
-            setattr(twin, name, None)
-    return twin
-
-
 def _dry_run(optimizer: Any) -> StepResponse:
     if is_stock(optimizer) and is_optimizer(optimizer, "SGD"):
         return LINEAR
-    kind, config = twin_config(optimizer)
-    train, key = partial(_train, kind, config), (kind, f"{config}")
+    train, key = Sandbox(optimizer), (class_of(optimizer), f"{plain_config(optimizer)}")
     if is_stock(optimizer):
         if key not in _of_configurations:
             _of_configurations[key] = measure_response(train)
@@ -125,19 +105,3 @@ def _with_large_gradients(
 ) -> Array:
     """A ``Trainer`` whose gradients soon outweigh a mean square that starts at one."""
     return train(weights, 1024 * gradients, rates, decay)
-
-
-def _train(
-    kind: Any, config: dict[str, Any], weights: Array, gradients: Array, rates: Array, decay: float
-) -> Array:
-    """A ``Trainer`` for the last four arguments. Keras's decay needs no dry run."""
-    twin = new_twin(kind, config)
-    version, history = version_of(twin), []
-    variables: Sequence[Any] = [version.variable(weights, "float32", "kernel")]
-    with step_of(twin):
-        version.build(twin, variables)
-        for gradient, rate in zip(gradients, rates.tolist(), strict=True):
-            twin.learning_rate = rate
-            version.apply(twin, [ops.convert_to_tensor(gradient)], variables)
-            history.append(np.array(ops.convert_to_numpy(variables[0])))
-    return np.stack(history)

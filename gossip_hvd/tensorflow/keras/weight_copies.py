@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import weakref
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -26,9 +27,9 @@ from gossip_hvd.methods.plan import WEIGHTS, of_method
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.diagnostics import diagnosing
 from gossip_hvd.tensorflow.keras.nesting import nested
+from gossip_hvd.tensorflow.keras.sandbox import built_for, twin_of
 from gossip_hvd.tensorflow.keras.versions import is_optimizer, is_stock, ops, version_of
 
-_overwriting: weakref.WeakKeyDictionary[Any, list[str]] = weakref.WeakKeyDictionary()
 _found_lists: weakref.WeakKeyDictionary[Any, list[str] | None] = weakref.WeakKeyDictionary()
 
 KEPT = 0.01
@@ -92,7 +93,9 @@ def refuse_overwriting(optimizer: Any, training: VariablesTraining) -> None:
     if not needs_its_weights_kept(training):
         return
     if training.model.options.is_auto_method:
-        _overwriting[optimizer] = [type(o).__name__ for o in nested(optimizer) if _overwrites(o)]
+        factory = training.model.factory  # Such a job goes on with all-reduce.
+        name = next((type(one).__name__ for one in nested(optimizer) if _overwrites(one)), "")
+        factory.set_facts(replace(factory.facts, overwriter=name or factory.facts.overwriter))
         return
     method = training.model.method
     for one in nested(optimizer):
@@ -110,12 +113,6 @@ def refuse_overwriting(optimizer: Any, training: VariablesTraining) -> None:
                 "which a tape cannot mix, and the nodes would never agree. Use "
                 "hvd.DistributedOptimizer with an ordinary tape, or method='allreduce'."
             )
-
-
-def why_overwritten(optimizer: Any) -> str:
-    """Return what ``refuse_overwriting`` has found under ``method="auto"``, which all-reduces."""
-    kinds = _overwriting.get(optimizer)
-    return f"{kinds[0]} would overwrite mixed weights" if kinds else ""
 
 
 def needs_its_weights_kept(training: VariablesTraining) -> bool:
@@ -178,13 +175,8 @@ def pulling_copies(optimizer: Any) -> list[str] | None:
 
 
 def _after_a_move(optimizer: Any, dtype: str) -> tuple[Any, list[Any]]:
-    kind: Any = getattr(optimizer, "_original_class", type(optimizer))
-    twin = kind.from_config(optimizer.get_config())
-    if any(one in nested(optimizer) for one in nested(twin)):
-        raise ValueError("the twin would change the optimizer itself")
-    twin.gradient_accumulation_steps, twin.use_ema = None, False
-    pair = [version_of(twin).variable(10 * np.eye(2), dtype, name) for name in "ab"]
-    version_of(twin).build(twin, pair)
+    twin = twin_of(optimizer)
+    pair = built_for(twin, 10 * np.eye(2), dtype, "a", "b")
     _step(twin, pair, 0.1)
     pair[1].assign(-pair[0])
     return twin, pair

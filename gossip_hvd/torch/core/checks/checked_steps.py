@@ -53,7 +53,7 @@ class CheckedSteps(Observer):
                 sampler.added(self._weights(but=before))
         if sampler.wants(Values.TABLES):
             with sampler.reading(Values.TABLES):
-                sampler.saw_tables(self._tables(), self._optimizer.kind.__name__)
+                sampler.saw_tables(self._tables())
 
         self._has_own_gradient = sampler.all_reduces
         if self._has_own_gradient:  # The round will replace it by the mean of all nodes.

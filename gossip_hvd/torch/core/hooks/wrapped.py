@@ -11,7 +11,7 @@ import functools
 import inspect
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
 
 import torch
 
@@ -62,19 +62,6 @@ class WrappedOptimizer:
     def holds_others(self) -> bool:
         """Whether other optimizers inside it step for it."""
         return bool(_inside(self.itself))
-
-    @property
-    def momentum(self) -> float:
-        """The lowest momentum or β₁ of its groups; 0 if one has none, or Nesterov's."""
-
-        def of_group(group: Mapping[str, Any]) -> float:
-            betas = group.get("betas")
-            found = betas[0] if isinstance(betas, Sequence) and betas else group.get("momentum")
-            found = group.get("base_momentum", found)  # A scheduler cycles it down to this.
-            known = isinstance(found, float | torch.Tensor) and not group.get("nesterov")
-            return float(cast(float, found)) if known else 0.0
-
-        return min(map(of_group, self.groups), default=0.0)
 
     @property
     def state(self) -> Mapping[torch.Tensor, Mapping[str, Any]]:

@@ -9,52 +9,24 @@ matrix moved after some steps, as a round would move it. The two runs must stay 
 
 from __future__ import annotations
 
-import contextlib
-import inspect
-import io
-import random
-import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from importlib import import_module
+from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch.optim import Optimizer
 
-GLOBAL_STEP_HOOKS = "_global_optimizer_pre_hooks", "_global_optimizer_post_hooks"
+from gossip_hvd.torch.core.optimizers.sandbox import Toy, step_with, twin_of, unnoticed
 
 SHAPE = (8, 8)
 LOOKS, STEPS = 4, 8
 """How often the two runs are compared, and the steps before each look."""
-
-GENTLE = {"lr": 1e-4, "weight_decay": 0.0}
-"""Options of the toy, with which an ordinary step hardly depends on the weights."""
 
 GONE, FADING = 0.15, 0.97
 """A move is undone if less of it is left: in the end, or from each look to the next."""
 
 NEAR = 0.1
 """A copy differs from the weights by less than this part of their norm after one step."""
-
-
-class Toy(NamedTuple):
-    """What stands for some parameters of an optimizer.
-
-    Attributes:
-        dtype, device: of the parameters.
-        switches: the options of their group that choose among kinds of steps.
-    """
-
-    dtype: torch.dtype
-    device: torch.device
-    switches: tuple[tuple[str, Any], ...]
-
-    @classmethod
-    def of(cls, parameter: torch.Tensor, group: Mapping[str, Any]) -> Toy:
-        """That of a parameter of this group."""
-        return cls(parameter.dtype, parameter.device, tuple(_switches(group).items()))
 
 
 def copies_to_mix(optimizer: Optimizer, toy: Toy) -> tuple[str, ...] | None:
@@ -102,7 +74,6 @@ def _run(
     # The zeros show even steps that are too small for 16 bits.
     weights = torch.nn.Parameter(drawn().triu() / (16 if rejoin is None else -16))
     twin = twin_of(optimizer, weights, dict(toy.switches))
-    getattr(twin, "train", lambda: None)()  # Schedule-free optimizers step in this mode only.
     train(1)
     first = {key: copy.clone() for key, copy in _copies(twin, weights).items()}
     train(2 * STEPS)  # Some heed the weights in their first steps only.
@@ -119,20 +90,6 @@ def _run(
     return seen, tuple(key for key in first if not first[key].equal(twin.state[weights][key]))
 
 
-def step_with(twin: Optimizer, weights: torch.Tensor, gradient: Callable[[], torch.Tensor]) -> None:
-    """Take one step, with a closure if the optimizer accepts one."""
-
-    def backward() -> torch.Tensor:
-        weights.grad = gradient()
-        return torch.ones((), device=weights.device)
-
-    takes_closure = "closure" in inspect.signature(twin.step).parameters
-    arguments: dict[str, Any] = {"closure": backward} if takes_closure else {}
-    with torch.enable_grad():
-        backward()
-        twin.step(**arguments)
-
-
 def _copies(twin: Optimizer, weights: torch.Tensor) -> dict[str, torch.Tensor]:
     return {
         key: value
@@ -141,60 +98,3 @@ def _copies(twin: Optimizer, weights: torch.Tensor) -> dict[str, torch.Tensor]:
         and value.numel() == weights.numel()
         and (value.to(weights).reshape(SHAPE) - weights).norm() < NEAR * weights.norm()
     }
-
-
-def twin_of(optimizer: Optimizer, weights: torch.Tensor, switches: Mapping[str, Any]) -> Optimizer:
-    """A new optimizer of the same class; arguments are found by name among those that it keeps."""
-    kind: Any = type(optimizer)
-    first, *others = inspect.signature(kind).parameters
-    defaults = getattr(optimizer, "defaults", {})
-    options = {**{key.lstrip("_"): value for key, value in vars(optimizer).items()}, **defaults}
-    options |= {key: value for key, value in GENTLE.items() if options.get(key) is not None}
-    options = {key: value for key, value in (options | dict(switches)).items() if is_plain(value)}
-    inner = [value for value in vars(optimizer).values() if isinstance(value, Optimizer)]
-    trained = twin_of(inner[0], weights, switches) if inner and "param" not in first else [weights]
-    arguments = {key: options[key] for key in others if key in options}
-    try:
-        twin: Optimizer = kind(trained, **arguments)
-    except (TypeError, ValueError, AssertionError, RuntimeError):
-        # Some take only parameter groups, each of which says how it is stepped.
-        twin = kind([{"params": [weights], **switches}], **arguments)
-    # Options that it keeps under other names than those of its arguments.
-    twin.param_groups[0].update({key: options[key] for key in defaults if key in options})
-    if not optimizer.state:
-        vars(twin).update(_switches(vars(optimizer)))
-    return twin
-
-
-def _switches(options: Mapping[str, Any]) -> dict[str, Any]:
-    return {key: value for key, value in options.items() if isinstance(value, bool | torch.dtype)}
-
-
-def is_plain(value: Any) -> bool:
-    """Whether two optimizers can share it, since no step changes it."""
-    if isinstance(value, tuple):
-        return all(map(is_plain, value))
-    return isinstance(value, int | float | str | type | torch.dtype | None)
-
-
-@contextlib.contextmanager
-def unnoticed(device: torch.device) -> Iterator[None]:
-    """Within it nothing is printed, no global step hook runs, and random states are kept."""
-    python, numpy = random.getstate(), np.random.get_state()
-    # The dictionaries are replaced, not emptied, since a step may be iterating over them.
-    module = vars(import_module("torch.optim.optimizer"))
-    hooks = {name: module[name] for name in GLOBAL_STEP_HOOKS}
-    module.update({name: {} for name in hooks})
-    try:
-        with (
-            torch.random.fork_rng([device] if device.type == "cuda" else []),
-            contextlib.redirect_stdout(io.StringIO()),
-            warnings.catch_warnings(),
-            torch.no_grad(),
-        ):
-            warnings.simplefilter("ignore")
-            yield
-    finally:
-        random.setstate(python)
-        np.random.set_state(numpy)
-        module.update(hooks)

@@ -6,9 +6,8 @@ step uses other parts of the program is not given to this module.
 
 from __future__ import annotations
 
-import inspect
 from collections import OrderedDict, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any
 
@@ -19,7 +18,7 @@ from torch.optim import Optimizer
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.torch.core.operations.dtensors import local
 from gossip_hvd.torch.core.operations.precision import host_float64
-from gossip_hvd.torch.core.optimizers.dry_run import is_plain, unnoticed
+from gossip_hvd.torch.core.optimizers.sandbox import is_plain, is_stock, stand_in, unnoticed
 
 HOOKS = "_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"
 """The step of a base class calls these."""
@@ -47,8 +46,8 @@ class SampledOptimizer:
         self, optimizer: Optimizer, parameters: Mapping[int, torch.Tensor], places: Array
     ) -> None:
         self._kind = type(optimizer)
-        self._is_stock = self._kind.__module__.startswith("torch.optim.")
-        self._attributes = {k: v for k, v in vars(optimizer).items() if is_plain(v)}
+        self._is_stock = is_stock(self._kind)
+        self._attributes = {k: v for k, v in vars(optimizer).items() if is_plain(v, type)}
         self._attributes["defaults"] = dict(getattr(optimizer, "defaults", {}))
         rows = {id(p): row for row, p in parameters.items()}
         self._groups = [
@@ -69,43 +68,48 @@ class SampledOptimizer:
         options = {key: tuple(v) if isinstance(v, list) else v for key, v in group.items()}
         options |= {key: v.item() for key, v in group.items() if _is_scalar(v)}
         options |= {key: False for key in KERNELS if self._is_stock and key in options}
-        return {key: value for key, value in options.items() if is_plain(value)}
+        return {key: value for key, value in options.items() if is_plain(value, type)}
 
     def __call__(self, gradients: Sequence[Array], history_scale: float) -> Array:
         """See ``Trial``."""
         if not self._is_on_host:
             _move_to_host([*self._states.values()])
             self._is_on_host = True
-        twin, parameters = self._twin(history_scale)
+        step, parameters = self._stand_in(history_scale)
         changes = np.zeros(gradients[0].shape)
         with nullcontext() if self._is_stock else unnoticed(torch.device("cpu")), torch.no_grad():
             for gradient in gradients:
                 for row, parameter in parameters.items():
                     parameter.grad = torch.tensor(gradient[row], device="cpu").view_as(parameter)
                     changes[row] = -parameter.detach().numpy().ravel()
-                inspect.unwrap(self._kind.step)(twin)
+                step()
         for row, parameter in parameters.items():
             changes[row] += parameter.detach().numpy().ravel()
         return changes
 
-    def _twin(self, history_scale: float) -> tuple[Optimizer, dict[int, torch.Tensor]]:
-        """Return an optimizer with copies of everything, and its parameters by their rows."""
-        twin, parameters = object.__new__(self._kind), {}
-        vars(twin).update(self._attributes, **{name: OrderedDict() for name in HOOKS})
-        twin.state = defaultdict(dict)
+    def _stand_in(self, history_scale: float) -> tuple[Callable[[], Any], dict[int, torch.Tensor]]:
+        """Return the step of copies of everything, and their parameters by their rows."""
+        parameters, states = {}, {}
         for row, sampled in self._states.items():
             parameters[row] = sampled[None].clone().requires_grad_()
-            state = twin.state[parameters[row]]
-            for key, value in sampled.items():
-                if isinstance(value, torch.Tensor):
-                    value = value * (1 if _is_scalar(value) else history_scale)
-                state[key] = value
-            del state[None]
-        twin.param_groups = [
+            states[parameters[row]] = {
+                key: _scaled(value, history_scale)
+                for key, value in sampled.items()
+                if key is not None
+            }
+        groups = [
             options | {"params": [parameters[row] for row in rows]}
             for options, rows in self._groups
         ]
-        return twin, parameters
+        attributes = self._attributes | {name: OrderedDict() for name in HOOKS}
+        return stand_in(self._kind, attributes, states, groups), parameters
+
+
+def _scaled(value: Any, scale: float) -> Any:
+    """Return a copy of an entry of the state; only an elementwise one is multiplied."""
+    if not isinstance(value, torch.Tensor):
+        return value
+    return value * (1 if _is_scalar(value) else scale)
 
 
 def _sampled_state(
@@ -115,7 +119,7 @@ def _sampled_state(
     shape = (MATRIX_ROWS, -1) if parameter.dim() > 1 else (-1,)
     found: dict[Any, Any] = {}
     for key, value in (*state.items(), (None, parameter)):
-        if is_plain(value):
+        if is_plain(value, type):
             found[key] = value
         elif _is_scalar(value):
             found[key] = value.detach().clone()

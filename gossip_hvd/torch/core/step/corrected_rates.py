@@ -23,7 +23,8 @@ from gossip_hvd.lr_correction.history import Trial
 from gossip_hvd.lr_correction.response import StepResponse
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
 from gossip_hvd.torch.core.optimizers.sampled_optimizer import SampledOptimizer
-from gossip_hvd.torch.core.optimizers.step_responses import Behaviour, behaviours_of, decay_keys
+from gossip_hvd.torch.core.optimizers.sandbox import decay_keys
+from gossip_hvd.torch.core.optimizers.step_responses import Behaviour
 from gossip_hvd.torch.core.step.step_effects import outside_name
 
 Group = dict[str, Any]
@@ -40,7 +41,7 @@ class _Change(NamedTuple):
 
 
 class CorrectedRates:
-    """Knows how the optimizer steps each parameter, and corrects its groups during a step.
+    """Corrects the optimizer's groups during a step, by how it steps each parameter.
 
     Args:
         model: has the option and the factor.
@@ -59,24 +60,13 @@ class CorrectedRates:
         self._writes_rates = False
         is_known = optimizer.kind is torch.optim.SGD
         self._may_try = model.corrects_lr and not (is_known or outside_name(optimizer.kind))
-        self.find_behaviours()
 
-    def find_behaviours(self) -> None:
-        """Find how the optimizer steps its present parameters; all ranks must call."""
-        model, kind = self._model, self._optimizer.kind
-        found: dict[int, Behaviour] = {}
-        try:
-            # A job that has not asked for the option must not notice further steps.
-            if model.corrects_lr or (model.has_local_steps and not outside_name(kind)):
-                found = behaviours_of(self._optimizer.itself, for_correction=model.corrects_lr)
-        except Exception as error:  # The class is the user's, and may need more than a toy.
-            model.cannot_correct_lr(kind.__name__, f"a trial on a small tensor gave {error!r}")
+    def take_behaviours(self, found: dict[int, Behaviour]) -> None:
+        """Go on with the behaviours of the optimizer's present parameters, by their ids."""
         self._writes_rates |= any(one.writes_rate for one in found.values())
         linear = {key for key, one in found.items() if one.response.is_linear}
-        is_linear = 0 < len(linear) == len(found)
-        model.note_optimizer(is_linear=is_linear)
         # LARS steps its biases as SGD does, so they have the right length already.
-        self._behaviours, self._uncorrected = found, set() if is_linear else linear
+        self._behaviours, self._uncorrected = found, set() if len(linear) == len(found) else linear
 
     def response_of(self, parameter: torch.Tensor) -> StepResponse | None:
         """Return how the optimizer steps a parameter; None if that is not known."""

@@ -52,12 +52,12 @@ def distribute(
     )
     _refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))
     _refuse_ascent(optimizer, chosen)
-    if type(optimizer).__name__ != "SGD":
-        _warn_of_uneven_nodes(current.cluster, chosen)
     with collector_paused():
         gossip = front(
             current, optimizer, named, reduction, engine, chosen, segments, offered, weight_copies
         )
+    if not gossip._model.factory.facts.is_linear:
+        _warn_of_uneven_nodes(current.cluster, chosen)
     start.announce(len(current.cluster.nodes))
     if start.timing == "auto" and not why_it_blocks(chosen) and (why := blocks("auto", chosen)):
         tell_why_no_overlap(why, len(current.cluster.nodes))

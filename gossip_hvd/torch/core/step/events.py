@@ -33,6 +33,7 @@ from gossip_hvd.torch.core.reduction.gradients import Named
 from gossip_hvd.torch.core.reduction.reducers import NodeLoss, Reducers, ReductionOptions
 from gossip_hvd.torch.core.reduction.reduction import NodeReduction
 from gossip_hvd.torch.core.step.corrected_rates import CorrectedRates
+from gossip_hvd.torch.core.step.examination import Examination
 from gossip_hvd.torch.core.step.parameters import TrainedParameters
 from gossip_hvd.torch.core.step.projections import Projections
 from gossip_hvd.torch.core.step.ready import ReadyGradients
@@ -62,7 +63,7 @@ class Training:
         named: Sequence[Named],
         options: ReductionOptions,
         segments: Segments,
-        copies: WeightCopies,
+        examination: Examination,
     ) -> None:
         callbacks = Callbacks(
             step_is_over=weakly(self._step_is_over),
@@ -75,6 +76,8 @@ class Training:
         connect_profiler()
         self.model, self.optimizer = model, optimizer
         rates = self._corrected_rates = CorrectedRates(model, optimizer)
+        self._examination, copies = examination, WeightCopies(optimizer, examination)
+        self._examine_steps()
         self.parameters = TrainedParameters(model, optimizer, named, segments, copies, rates)
         layout = self.parameters.layout()  # It may be refused: then older optimizers lose nothing.
         _take_over(self.parameters.names, name_of("DistributedOptimizer"))
@@ -410,9 +413,14 @@ class Training:
         given = self.optimizer.groups[-1]["params"]
         new = [p for p in given if p not in self.parameters.names]
         _take_over(new, f"add_param_group, with more {RETRAINING}")
+        self._examination.find_copies()
         self.reduction.add(self.parameters.add(new))
-        self._corrected_rates.find_behaviours()
+        self._examine_steps()
         replicate(new)
+
+    def _examine_steps(self) -> None:
+        self._examination.find_behaviours(self.model)
+        self._corrected_rates.take_behaviours(self._examination.behaviours)
 
     def hand_over(self, ids: set[int], *, together: bool) -> None:
         """Train these parameters no more, since another optimizer does.

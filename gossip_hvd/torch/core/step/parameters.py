@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 import torch
@@ -139,8 +138,7 @@ class TrainedParameters:
         if not self._is_built:
             check_memory(model, memory, [*by_name.values()], self._optimizer.itself)
         overlaps = self._overlaps and is_worth_predicting(layout)
-        why_not = partial(_why_no_gossip, self.copies, self.state)
-        model.build(layout, memory, GossipSupport(why_not, overlaps), state)
+        model.build(layout, memory, GossipSupport(overlaps), state)
         self._is_built = True
         self._memory = memory
         self._unfrozen = [p.requires_grad for p in self.names]
@@ -240,7 +238,6 @@ class TrainedParameters:
             )
         self.names.update((p, name) for name, p in named)
         self.known.update(map(id, new))
-        self.copies.find()
         return named
 
     def drop(self, ids: set[int]) -> None:
@@ -380,7 +377,3 @@ def _first_values(tensor: torch.Tensor) -> torch.Tensor:
     if not tensor.is_contiguous():  # ``reshape`` would copy all of it, as with channels_last
         tensor = tensor[: VALUES // tensor[0].numel() + 1]
     return tensor.reshape(-1)[:VALUES]
-
-
-def _why_no_gossip(copies: WeightCopies, state: TorchOptimizerState) -> str:
-    return copies.why_no_gossip or state.why_no_merge()

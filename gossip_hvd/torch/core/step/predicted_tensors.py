@@ -11,8 +11,6 @@ and each step is compared with the stand-in's on a few tensors, other ones each 
 
 from __future__ import annotations
 
-import inspect
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -23,11 +21,10 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, flat, whole
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
+from gossip_hvd.torch.core.optimizers.sandbox import PLAIN, is_plain, stand_in
 from gossip_hvd.torch.core.step.predicted_step import Inputs
 from gossip_hvd.torch.core.step.prediction import PREDICTED, PROBED, VALUES, Predictions
 from gossip_hvd.torch.core.step.step_effects import outside_name
-
-PLAIN = int, float, complex, str, torch.dtype, torch.device, type(None)
 
 OF_ALL_TENSORS = "params", "param_names"
 """The entries of a group that list its tensors."""
@@ -82,7 +79,7 @@ class TensorPredictions(Predictions):
         """Read the optimizer's attributes, which its step may change."""
         super().begin()
         own = vars(self._optimizer.itself)
-        self._attributes = {name: value for name, value in own.items() if _is_plain(value)}
+        self._attributes = {name: value for name, value in own.items() if is_plain(value)}
         self._attributes["defaults"] = own.get("defaults", {})
         self._stepped, self._unread = {}, {}
 
@@ -150,14 +147,12 @@ class TensorPredictions(Predictions):
         """Run the optimizer's step on a copy, without any hook; return whether it has worked."""
         (weights, gradient, state, group), kind = copy, self._optimizer.kind
         weights.grad = gradient if scale == 1 else gradient.mul_(scale)
-        stand_in = object.__new__(kind)
         torch.get_num_threads()  # A new thread takes over this number, and so sums alike.
         try:
-            vars(stand_in).update(_copied(self._attributes))
-            stand_in.state = defaultdict(dict, {weights: state})
-            stand_in.param_groups = [{**group, "params": [weights.requires_grad_()]}]
+            groups = [{**group, "params": [weights.requires_grad_()]}]
+            step = stand_in(kind, _copied(self._attributes), {weights: state}, groups)
             with torch.no_grad():
-                inspect.unwrap(kind.step)(stand_in)
+                step()
         except Exception as error:  # It is the program's code, which may raise anything.
             self._fail(error)
         return not self._failure
@@ -165,11 +160,6 @@ class TensorPredictions(Predictions):
     def _fail(self, error: Exception) -> None:
         name = self._optimizer.kind.__name__
         self._failure = f"{name}.step does not work on a copy of one tensor ({error!r:.100})"
-
-
-def _is_plain(value: object) -> bool:
-    """Whether no step can change it in place."""
-    return all(map(_is_plain, value)) if type(value) is tuple else isinstance(value, PLAIN)
 
 
 def _copied(value: Any) -> Any:

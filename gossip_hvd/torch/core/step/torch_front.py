@@ -34,6 +34,7 @@ from gossip_hvd.torch.core.reduction.gradients import Named
 from gossip_hvd.torch.core.reduction.host_library import connect_host
 from gossip_hvd.torch.core.reduction.reducers import ReductionOptions
 from gossip_hvd.torch.core.step.events import Training
+from gossip_hvd.torch.core.step.examination import Examination
 from gossip_hvd.torch.core.step.parameters import (
     compared,
     require_own_cards,
@@ -41,7 +42,6 @@ from gossip_hvd.torch.core.step.parameters import (
 )
 from gossip_hvd.torch.core.step.prediction import Predictions
 from gossip_hvd.torch.core.step.sharding import require_shardable
-from gossip_hvd.torch.core.step.weight_copies import WeightCopies
 
 
 class Trained(Gossip):
@@ -89,11 +89,9 @@ class TorchGossip(Trained):
         # What the optimizer is like.
         refuse_fsdp1(p for _, p in named)
         wrapped = WrappedOptimizer(optimizer)
-        kind = wrapped.kind.__name__
-        copies = WeightCopies(wrapped, method, weight_copies, can_all_reduce=options.is_auto_method)
-        momentum = 0.0 if copies.keys else wrapped.momentum
-        method = method.fitted(kind).with_momentum(momentum)
-        options = options.for_optimizer(method, kind, momentum)
+        examination = Examination(wrapped, method, options, weight_copies)
+        method = examination.facts.fit_method(method)
+        options = examination.facts.fit_options(options, method)
         # All ranks agree on it.
         planned = sample_weight_of(
             current
@@ -101,10 +99,10 @@ class TorchGossip(Trained):
         facts = {
             "method": method,
             **facts_of(options),
-            "optimizer": kind,
+            "optimizer": examination.facts.name,
             "reduction": replace(reduction, backward_passes_per_step=1) if planned else reduction,
             **compared(named, segments),
-            "weight_copies": copies.keys,
+            "weight_copies": examination.copy_keys,
         }
         run_all_pending()
         require_agreement(current.world, name_of("DistributedOptimizer"), facts)
@@ -120,7 +118,7 @@ class TorchGossip(Trained):
                 current, method, options, given, callbacks, merging=merging, sharded=sharded
             )
             if sharded:
-                require_shardable(model, reduction.op, copies.keys)
+                require_shardable(model, reduction.op, examination.copy_keys)
             require_same_placement(current, (p for _, p in named), world=model.delegated)
             require_own_cards(current, (p for _, p in named), world=model.delegated)
             compresses = given.compression != "none"
@@ -128,7 +126,7 @@ class TorchGossip(Trained):
             return model
 
         # From now on its reductions and steps are followed.
-        self._training = Training(make_model, wrapped, named, reduction, segments, copies)
+        self._training = Training(make_model, wrapped, named, reduction, segments, examination)
         self._model = self._training.model
         self._training.parameters.offered = offered
         self._take_layout_of = self._training.parameters.take_layout_of

@@ -2,102 +2,39 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Iterable, Mapping, Sequence
 
 import numpy as np
 import torch
 
-from gossip_hvd import messages
-from gossip_hvd.advice import name_of
 from gossip_hvd.buffer import blocks
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job import session
-from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.torch.core.device.tensor_memory import History, TorchMemory, field_of
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
-from gossip_hvd.torch.core.optimizers.dry_run import Toy, copies_to_mix
-
-ADDING = ("torch.optim.", "gossip_hvd.")
-"""Modules whose optimizers are known to add their steps to the weights that they find."""
+from gossip_hvd.torch.core.step.examination import Examination
 
 
 class WeightCopies:
-    """Which entries of an optimizer's state are copies of the weights that rounds must mix.
+    """The entries of an optimizer's state that its examination has found to be copies."""
 
-    Args:
-        optimizer: any.
-        method: with one that mixes no weights there are none.
-        named: the keys, if the user has named them; otherwise a dry run finds them.
-        can_all_reduce: whether the job can do without gossip, as with ``method="auto"``.
-
-    Attributes:
-        why_no_gossip: why such a job must do without; empty if it may gossip.
-
-    Raises:
-        ConfigError: if the optimizer would undo the rounds of a job that has to gossip.
-    """
-
-    def __init__(
-        self,
-        optimizer: WrappedOptimizer,
-        method: Method,
-        named: str | Iterable[str] | None = None,
-        *,
-        can_all_reduce: bool = False,
-    ) -> None:
-        self._optimizer, current = optimizer, session.current()
-        self._can_all_reduce, self.why_no_gossip = can_all_reduce, ""
-        self._dry_run = functools.cache(functools.partial(_dry_run, self._optimizer))
-        self._keys: dict[torch.Tensor, tuple[str, ...]] = {}
-        self._named = None if named is None else (named,) if isinstance(named, str) else (*named,)
-        known = named is None and optimizer.kind.__module__.startswith(ADDING)
-        if (
-            current.roster.stays_alone
-            or known
-            or WEIGHTS not in method.writes
-            or not method.needs.exchanges
-        ):
-            self._named = ()
-        self._unseen = set(self._named or ())
-        self.find()
+    def __init__(self, optimizer: WrappedOptimizer, examination: Examination) -> None:
+        self._optimizer, self._examination = optimizer, examination
+        self._unseen = set(examination.named_copies)
 
     @property
     def keys(self) -> list[str]:
         """Those of all parameters."""
-        return sorted({key for keys in self._keys.values() for key in keys})
-
-    def find(self) -> None:
-        """Find the keys of every parameter that the optimizer has got since the last call."""
-        for group in self._optimizer.groups if self._named != () else ():
-            for p in group["params"]:
-                if p not in self._keys and (p.is_floating_point() or p.is_complex()):
-                    self._keys[p] = self._named or self._found(Toy.of(p, group))
-
-    def _found(self, toy: Toy) -> tuple[str, ...]:
-        if (keys := self._dry_run(toy)) is not None:
-            return keys
-        kind = self._optimizer.kind.__name__
-        if not self._can_all_reduce:
-            raise ConfigError(
-                f"{kind} overwrites what other nodes have sent: it computes the weights from "
-                "values of its own, and optimizer.state[parameter] has no copy of the weights that "
-                "could be mixed too. The nodes would never agree. Use method='allreduce', or keep "
-                "master weights in that state; weight_copies=() trains without this check."
-            )
-        self.why_no_gossip = f"{kind} would overwrite mixed weights"
-        self._named = ()
-        return ()
+        return self._examination.copy_keys
 
     def of(self, parameters: Mapping[str, torch.Tensor]) -> dict[str, Copy]:
         """The copies of these parameters, by the names of their fields."""
         return {
             f"{name}[{key!r}]": Copy(self._optimizer, name, p, key)
             for name, p in parameters.items()
-            for key in self._keys.get(p, ())
+            for key in self._examination.copies.get(p, ())
         }
 
     def require_named(self) -> None:
@@ -195,23 +132,3 @@ class MemoryWithCopies(TorchMemory):
 def with_copies(layout: Layout, copies: Mapping[str, Copy]) -> Layout:
     """The layout with a field for each copy."""
     return blocks.with_copies(layout, {field_of(n, c.tensor): c.name for n, c in copies.items()})
-
-
-def _dry_run(optimizer: WrappedOptimizer, toy: Toy) -> tuple[str, ...] | None:
-    """Return the keys of the copies; None if the optimizer overwrites the weights even so."""
-    kind, speaks = optimizer.kind.__name__, session.current().world.rank == 0
-    try:
-        keys = copies_to_mix(optimizer.itself, toy)
-    except Exception as error:  # The class is the user's, and may need more than a toy.
-        if speaks:
-            messages.warn(
-                "weight copies",
-                f"could not find out whether {kind} keeps copies of the weights, which would "
-                f"overwrite what other nodes send (on a small matrix it raised {error!r}). Tell "
-                f"{name_of('DistributedOptimizer')}: weight_copies=() if it keeps none, else "
-                "their keys in optimizer.state[parameter].",
-            )
-        return ()
-    if keys and speaks:
-        messages.detail(f"{kind} keeps weights in {[*keys]}: they are sent and mixed too.")
-    return keys
