@@ -277,6 +277,43 @@ def case_a_finished_fit_is_resumed_and_only_one_machine_collects_its_model():
     assert resumed == trained
 
 
+def case_skips_that_cannot_be_shared_from_the_start_are_named():
+    def checked(loss, rows):
+        return None if {28, 44} & {*rows.tolist()} else loss
+
+    class Hidden(Module):
+        def training_step(self, batch, index):
+            loss = checked(super().training_step(batch, index), batch[2])
+            say("skipped", loss is None)
+            return loss
+
+        def on_train_batch_end(self, output, *_):
+            say("has loss", bool(output))
+
+    class Zero(Module):
+        def training_step(self, batch, index):
+            return super().training_step(batch, index) * (28 not in batch[2])
+
+    class NoBackward(Manual):
+        def training_step(self, batch, index):
+            self.optimizers().zero_grad()
+            if 28 not in batch[2]:
+                self.manual_backward(Module.training_step(self, batch, index))
+            self.optimizers().step()
+
+    def ordered(size):
+        return DataLoader(table(48), size)
+
+    how = {"loader": ordered, "size": 8, "accumulate_grad_batches": 1, "max_epochs": 2}
+    words = {Zero: "was exactly 0", NoBackward: "on some machines only", Hidden: "returned None"}
+    for kind, cause in words.items():
+        job = run_job(partial(fit, options=EXACT, kind=kind, **how), SPEED=1)
+        text = require(job, [0, 0])
+        assert job[1].text.count(cause) == 1, text
+    assert not any(job[0].said("skipped")[5:])
+    assert job[0].said("has loss")[5:] == job[1].said("has loss")[5:]
+
+
 def case_what_is_not_one_machines_step_is_refused():
     loaders = [shuffled, partial(shuffled, length=45)]
     refused(partial(fit, loader=loaders), ["has 46 rows", "has 45"])

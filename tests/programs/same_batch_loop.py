@@ -1,5 +1,6 @@
 """``same_batch`` in a loop of the program's own; see ``forked_machines``."""
 
+import gc
 import itertools
 import os
 import random
@@ -12,6 +13,7 @@ import torch
 from forked_machines import die, main, require, run_job, say
 from launch import SLOWER
 from same_batch_jobs import (
+    EXACT,
     VirtualClock,
     plain_and_job,
     refused,
@@ -21,7 +23,7 @@ from same_batch_jobs import (
     shares_of,
     wrong_steps,
 )
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, TensorDataset, random_split
 
 from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.job import session
@@ -181,6 +183,43 @@ def case_prefetched_steps_count_every_row_once_after_a_return():
     require(job, [0, -9, 0])
     assert set(job[0].said("gradient")[16:]) == {3.5}, job[0].said("gradient")
     assert len(job[2].said("gradient")) > 10
+
+
+def one_epoch(machine, options, *, split_seeds=(0, 0), nan_row=None, workers=0):
+    gc.callbacks.clear()  # That of ``helpers/lean`` would hide the loader from a search.
+    generator = torch.Generator().manual_seed(split_seeds[machine])
+    data, _ = random_split(DATA, [80, 12], generator)
+    torch.manual_seed(0)
+    model = torch.nn.Linear(4, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.02)
+    loader = DataLoader(data, 8)
+    if options:
+        ddp.attach(model, optimizer, **options)
+        batches = ddp.DistributedSampler(data, shuffle=False).batches(8, same_batch=True)
+        loader = DataLoader(data, batch_sampler=batches, num_workers=workers)
+    for points, targets, rows in loader:
+        if nan_row is not None and data.indices[nan_row] in rows:
+            continue
+        optimizer.zero_grad()
+        torch.nn.functional.mse_loss(model(points), targets).backward()
+        optimizer.step()
+        say("stepped", True)
+    say_weights(model)
+
+
+def case_a_split_without_a_common_seed_is_named_before_the_first_step():
+    plain, job = plain_and_job(one_epoch)
+    require_same_weights(plain, job)
+    assert not any("overlap largely" in end.text or "skip" in end.text for end in job)
+    job = run_job(partial(one_epoch, options=EXACT, split_seeds=(0, 1), workers=1))
+    text = require(job, [0, 0])
+    for end in job:
+        assert "(80 rows) overlap largely" in end.text.partition("@stepped")[0], text
+
+
+def case_a_batch_that_one_machine_leaves_out_is_named():
+    job = run_job(partial(one_epoch, options=EXACT, nan_row=47))
+    assert "has taken a batch without a backward pass" in job[1].text, job[1].text
 
 
 def case_what_is_not_one_machines_step_is_refused():

@@ -22,5 +22,12 @@ def test_lightning():
 
 
 @pytest.mark.extended
+@needs("transformers", "5.0", "the optimizer of the cases")
+@needs("lightning", "2.2", "the precision plug-in of the cases")
+def test_trainers_with_overlapping_data_or_skipped_batches():
+    run_cases("overlaps_and_skips.py", limit=300)
+
+
+@pytest.mark.extended
 def test_a_loop_of_ones_own():
     run_cases("same_batch_loop.py", limit=300)

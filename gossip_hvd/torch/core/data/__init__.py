@@ -16,4 +16,10 @@ Under a trainer, ``same_batch`` divides the batches that any loader makes for on
 - ``row_check.py`` compares the machines' rows.
 - ``deferred.py`` loads only a machine's own rows, and ``batches.py`` selects them from a stream.
 - ``random_state.py`` gives all machines one order of data, and each its own noise.
+- ``skipped_batches.py`` lets all machines skip a batch that one skips.
+
+Machines compare their data before they train:
+
+- ``fingerprint.py`` tells whether they are the same.
+- ``overlap.py`` warns if they nearly are, by a sample (``row_sample.py``, ``row_keys.py``).
 """

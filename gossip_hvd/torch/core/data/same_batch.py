@@ -41,8 +41,15 @@ from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.data.fingerprint import Fingerprint, is_same_data
 from gossip_hvd.torch.core.data.random_state import RandomState, noise_key
 from gossip_hvd.torch.core.data.row_check import SEED_ADVICE, RowCheck, RowHashes, sum_hashes
+from gossip_hvd.torch.core.data.skipped_batches import REMOVE_ROWS, warn_of_partial_skip
 from gossip_hvd.torch.core.data.step_reader import Source, StepReader
-from gossip_hvd.torch.core.data.step_weights import LoadedStep, Report, Step, own_passes
+from gossip_hvd.torch.core.data.step_weights import (
+    LoadedStep,
+    Report,
+    Step,
+    own_passes,
+    pairs_passes,
+)
 from gossip_hvd.torch.core.device.cuda import has_room_for
 
 
@@ -84,6 +91,8 @@ class SameBatch:
 
     Attributes:
         random_state: with which the present epoch has begun, as a text for a checkpoint.
+        may_skip: whether the adapter expects the program to skip batches; then all machines vote.
+        backward_passes: those since the last report, if the adapter counts them for a comparison.
     """
 
     _source: Source
@@ -96,6 +105,8 @@ class SameBatch:
         self._machine, self._local_rank = weight.place_of(self._session.roster.data_shard[0])
         self._noise_key = noise_key(self._local_rank)
         self.random_state = ""
+        self.may_skip = False
+        self.backward_passes = 0
         self._joins: int | None = None  # at the last meeting
         self._names: dict[int, str] = {}
         self._newcomers: set[int] = set()
@@ -259,6 +270,9 @@ class SameBatch:
         self._running = loaded.step.division, began if is_usual else None
         self._planner.publish(loaded.step.division)
         total = sum(ranks[0].part for ranks in reports.values())
+        division = loaded.step.division
+        divides_rows = len(reports) > 1 and not division.divides_passes
+        may_skip = any(ranks[0].may_skip for ranks in reports.values())
         return Step(
             passes,
             own_passes(loaded.step, reports, self._local_rank, self._source.sums_items),
@@ -267,6 +281,8 @@ class SameBatch:
             is_last=not self.has_step,
             seed=(zlib.crc32(self.random_state.encode()), number),
             noise_key=self._noise_key,
+            divides_rows=divides_rows,
+            votes_on_skips=divides_rows and may_skip and pairs_passes(division),
         )
 
     def _end_step(self) -> bool:
@@ -304,6 +320,8 @@ class SameBatch:
     def _report(self, step: LoadedStep, seconds: float) -> _ReportedStep:
         planner = self._planner
         report = self._reader.report_on(step, planner.take_timings(), planner.fits_whole)
+        report = report._replace(may_skip=self.may_skip, backward_passes=self.backward_passes)
+        self.backward_passes = 0
         return _ReportedStep(step, Gathering(report), seconds)
 
     def _read_reports(self, loaded: _ReportedStep) -> dict[int, list[Report]]:
@@ -321,6 +339,14 @@ class SameBatch:
         differences = self._check.differences(hashes, self._names, compares=compares)
         if warning := self._check.take_warning():
             messages.warn("same batch", f"Warning: {warning}", where="machine")
+        counts = {
+            ranks[0].backward_passes for m, ranks in reports.items() if m not in self._newcomers
+        }
+        if len(counts) > 1 and pairs_passes(loaded.step.division):
+            warn_of_partial_skip(
+                "training_step has called manual_backward on some machines only",
+                REMOVE_ROWS,
+            )
         start = f"with {NAME}, all machines must make the same batches, but in this step"
         refused = self._refuse(
             {m: f"{start} {how}. {SEED_ADVICE}" for m, how in differences.items()}

@@ -42,6 +42,7 @@ from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
 from gossip_hvd.torch.core.data.epochs import Order, micro_batches
 from gossip_hvd.torch.core.data.random_state import noise_key, seed_noise
 from gossip_hvd.torch.core.data.short_step import divide_among_ranks, exceeds_shares
+from gossip_hvd.torch.core.data.skipped_batches import REMOVE_ROWS, warn_of_partial_skip
 from gossip_hvd.torch.core.device.cuda import has_room_for
 from gossip_hvd.torch.core.hooks.wrapped import weakly
 
@@ -54,7 +55,7 @@ TO_OPT_IN = "call prepare_divided with divide_passes=True"
 
 SAME_PLACES = (
     f"With {NAME}, all machines must take the same batches from the batch sampler. Call set_epoch "
-    "and begin_at alike on all machines."
+    "and begin_at alike on all machines, and skip no batch on one of them only."
 )
 
 
@@ -426,6 +427,8 @@ class SameBatchSampler(DividedBatchSampler):
         position = self._position
         if position is None or position is not self._weight.position:
             return None
+        if position.batch == position.done:
+            self._warn_of_skip(position.planned[position.done])
         position.leave_batch()
         if position.done not in position.planned:
             return None
@@ -447,11 +450,20 @@ class SameBatchSampler(DividedBatchSampler):
         self._planner.ahead = max(self._planner.ahead, lookahead)  # A share may become one pass.
         return position.planned[position.done].ends_step
 
+    def _warn_of_skip(self, planned: PlannedPass) -> None:
+        if len(planned.division.shapes) > 1 and not planned.division.divides_passes:
+            warn_of_partial_skip(
+                "this machine's loop has taken a batch without a backward pass, as if to skip it",
+                REMOVE_ROWS,
+            )
+
     def _end_pass(self, position: _PlannedPosition, planned: PlannedPass) -> None:
         """Time each step; all ranks are at the same point of their programs."""
         planner = self._planner
         if position.batch is None:  # Otherwise the batch may have further passes.
             self._norms.stop()
+            if position.has_fallen_behind():
+                self._warn_of_skip(planned)
         if not self._has_met:
             self._counts_batches = True
             self._watched = position, planned
@@ -500,6 +512,7 @@ class _PlannedPosition(CountedPosition):
         self.batch: int | None = None
         self._end_pass = end_pass
         self._first_optimizer: object = None
+        self._prefetched: int | None = None
 
     @property
     def shares(self) -> tuple[int, ...]:
@@ -533,6 +546,12 @@ class _PlannedPosition(CountedPosition):
             self._end_pass(self, self._pass_of(optimizer))
             self.planned.pop(min(self.done, self.fetched - 1) - 1, None)
         return super().backward_ended(optimizer)
+
+    def has_fallen_behind(self) -> bool:
+        """Return whether more batches await a backward pass than were prefetched at first."""
+        waiting = self.fetched - self.done
+        self._prefetched = self._prefetched or waiting
+        return waiting > self._prefetched
 
     def leave_batch(self) -> None:
         """Count ``batch`` as done, also if it has had no backward pass."""

@@ -112,7 +112,8 @@ class StepReader:
         """Describe the next step, with the times of earlier ones; see ``Report``."""
         passes = self.passes(self.position)
         counts = []
-        for piece, batch in zip(step.pieces, step.batches, strict=True):
+        pairs = [*zip(step.pieces, step.batches, strict=True)]
+        for piece, batch in pairs:
             labels = tokens_in(batch) if piece.rows and self._source.counts_labels else None
             counts.append(len(piece.rows or ()) if labels is None else labels)
         return Report(
@@ -123,6 +124,7 @@ class StepReader:
             self._count_items(step),
             timings,
             fits_whole,
+            [one.number for one, batch in pairs if batch is None],
         )
 
     def _count_items(self, step: LoadedStep) -> float | None:

@@ -46,6 +46,8 @@ class Report(NamedTuple):
         items: the result of ``Source.count_items``.
         timings: of its latest steps.
         fits_whole: see ``StepPlanner``.
+        missing: the numbers of the passes for which its loader has made None of its rows.
+        may_skip, backward_passes: see ``SameBatch``.
     """
 
     machine: int
@@ -55,6 +57,9 @@ class Report(NamedTuple):
     items: float | None
     timings: list[Timing]
     fits_whole: bool
+    missing: list[int]
+    may_skip: bool = False
+    backward_passes: int = 0
 
 
 class OwnPass(NamedTuple):
@@ -62,7 +67,7 @@ class OwnPass(NamedTuple):
 
     Attributes:
         number: of the program's pass from which it is taken.
-        batch: its rows.
+        batch: its rows; None if the loader has skipped them, or another machine's of that pass.
         share: the factor of its loss. With it, the losses of all machines add up to one machine's.
         items: what the trainer is to divide its summed loss by; None if it takes a mean.
         is_repeated: whether all machines compute these rows.
@@ -87,6 +92,8 @@ class Step:
         is_last: whether the epoch ends with this step.
         seed: differs between steps.
         noise_key: differs between ranks that have different seeds in the plain program.
+        divides_rows: whether several machines compute rows of every pass.
+        votes_on_skips: whether they then agree after each forward pass if the batch is skipped.
     """
 
     passes: int
@@ -96,6 +103,8 @@ class Step:
     is_last: bool
     seed: tuple[int, ...]
     noise_key: tuple[int, int]
+    divides_rows: bool
+    votes_on_skips: bool
 
     @property
     def part(self) -> float:
@@ -119,6 +128,12 @@ class Step:
             yield
 
 
+def pairs_passes(division: StepDivision) -> bool:
+    """Return whether each machine is one rank, which computes rows of the same passes as all."""
+    is_single = all(shape.ranks == 1 for shape in division.shapes.values())
+    return is_single and division.has_equal_shapes and not division.divides_passes
+
+
 def own_passes(
     step: LoadedStep, reports: Mapping[int, list[Report]], local_rank: int, sums_items: bool
 ) -> list[OwnPass]:
@@ -131,13 +146,16 @@ def own_passes(
         sums_items: whether the trainer's count of items covers all ranks of the machine.
     """
     of_step = _items_of_step(step, reports, local_rank, sums_items)
+    missing = {number for ranks in reports.values() for number in ranks[0].missing}
+    skipped = missing if pairs_passes(step.division) else set()
     own = []
     for index, (piece, batch) in enumerate(zip(step.pieces, step.batches, strict=True)):
         share = _share_of(step, index, reports, local_rank)
         items = of_step
         if of_step is not None and piece.rows is not None and share:
             items = of_step * share  # The share cancels in a sum, and weighs a mean.
-        own.append(OwnPass(piece.number, batch, share, items, piece.is_repeated))
+        kept = None if piece.number in skipped else batch
+        own.append(OwnPass(piece.number, kept, share, items, piece.is_repeated))
     return own
 
 

@@ -9,7 +9,7 @@ batch size, accumulation or speed does a ``DividedBatchSampler`` cut the same or
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
@@ -30,7 +30,9 @@ from gossip_hvd.terminal import screen
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
 from gossip_hvd.torch.core.data.epochs import PartOfEpoch
-from gossip_hvd.torch.core.data.fingerprint import fingerprint_of, is_shared
+from gossip_hvd.torch.core.data.fingerprint import Fingerprint, fingerprint_of, is_shared
+from gossip_hvd.torch.core.data.overlap import warn_of_overlap
+from gossip_hvd.torch.core.data.row_sample import Reading
 from gossip_hvd.torch.trainers.hugging_face.speeds import TrainerBatching
 
 PLAIN_SAMPLERS = (
@@ -39,6 +41,9 @@ PLAIN_SAMPLERS = (
     "SequentialSampler",
     "LengthGroupedSampler",
 )
+
+UNKNOWN: Fingerprint = {"length": None}
+"""The fingerprint of a named data set that a machine lacks."""
 
 GENERATED = "generation_batch_size"
 """The argument of TRL's GRPO and RLOO that counts the completions of all ranks at a time."""
@@ -63,6 +68,7 @@ class JobData:
 
     def __init__(self, trainer: Any, mine: dict[str, Any]) -> None:
         self._trainer = trainer
+        self._has_compared = False
         args = trainer.args
         logging = f"{args.logging_strategy} {args.logging_steps} {args.logging_first_step}"
         self._every = session.current().collectives.gather_for_job(
@@ -102,6 +108,21 @@ class JobData:
 
     def begin_loop(self) -> None:
         """The trainer is about to make its loader and to train."""
+
+    def _compare_rows(self, kind: str, fingerprints: list[Fingerprint]) -> None:
+        """Warn if the machines' data overlap; a machine that resumes begins its loop twice."""
+        if self._has_compared:
+            return
+        self._has_compared = True
+        dataset = self._trainer.train_dataset
+        workers = self._trainer.args.dataloader_num_workers
+        datasets = {"": (Reading(dataset, num_workers=workers), fingerprints)}
+        if isinstance(dataset, Mapping) and any("parts" in one for one in fingerprints):
+            datasets = {}
+            for name, part in dataset.items():
+                prints = [one.get("parts", {}).get(f"{name}", UNKNOWN) for one in fingerprints]
+                datasets[f" '{name}'"] = Reading(part, num_workers=workers), prints
+        warn_of_overlap(kind, datasets)
 
     def begin_training(self, step: int) -> None:
         """The machines have one model, and go on at this step."""
@@ -145,6 +166,7 @@ class TrainingData(JobData):
 
     def __init__(self, trainer: Any, data: str, divides_streams: bool) -> None:
         args = trainer.args
+        self._kind = data
         self._batching = TrainerBatching(trainer)
         mine = {
             "data": data,
@@ -185,6 +207,10 @@ class TrainingData(JobData):
                 f"accumulation {expected['batching']}, and it has {mine['batching']}. Start it "
                 "with the settings of the machine that it replaces."
             )
+
+    def begin_loop(self) -> None:
+        """Warn if the machines' data are nearly equal."""
+        self._compare_rows(self._kind, [one["fingerprint"] for one in self._every])
 
     def loader(self, make: Callable[[], Any]) -> Any:
         """Return this rank's loader; ``make`` returns the trainer's own."""

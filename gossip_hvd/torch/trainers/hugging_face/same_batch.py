@@ -25,6 +25,7 @@ from gossip_hvd.torch.core.data.deferred import RowLoader, can_defer, defer_load
 from gossip_hvd.torch.core.data.fingerprint import fingerprint_of
 from gossip_hvd.torch.core.data.random_state import generators_of
 from gossip_hvd.torch.core.data.same_batch import SameBatch
+from gossip_hvd.torch.core.data.skipped_batches import warn_of_zero_loss
 from gossip_hvd.torch.core.data.step_reader import Source
 from gossip_hvd.torch.core.data.step_weights import OwnPass, Step
 from gossip_hvd.torch.trainers.hugging_face.data import GENERATED, JobData
@@ -94,6 +95,7 @@ class SameBatchData(JobData):
     def begin_loop(self) -> None:
         """The next loader is that of the training loop, and not one that the program looks at."""
         self._defers_next_loader = True
+        self._compare_rows("shared", [self._fingerprint])
 
     def loader(self, make: Callable[[], Any]) -> Any:
         """Return the trainer's own loader; for the training loop, one that yields indices."""
@@ -204,6 +206,8 @@ class SameBatchData(JobData):
         with weighted, self._step.noise(own):
             loss: torch.Tensor = training_step(inputs, items)
         vars(self._trainer).update(counted)  # TRL counts its tokens by itself.
+        if self._step.divides_rows and own.share and not own.is_repeated:
+            warn_of_zero_loss(loss, "gradient_accumulation_steps", len(self._step.parts))
         return loss * own.share if own.share else nothing  # Rows without a label have no loss.
 
     def _items_in(self, batches: list[Any]) -> float | None:
@@ -254,7 +258,9 @@ class _WeightedBackward:
         if error is None and not self._was_called:
             raise ConfigError(
                 f"{NAME} weighs the loss in accelerator.backward, which this trainer's "
-                "training_step does not call. Use self.accelerator.backward(loss) there."
+                "training_step has not called. Use self.accelerator.backward(loss) there. If it "
+                "has skipped the batch, the other machines cannot follow: remove such rows from "
+                "the data before training."
             )
 
     def _backward(self, loss: torch.Tensor, **options: Any) -> None:

@@ -3,7 +3,8 @@
 ``callback.py`` has the hooks that Lightning calls, and ``fit.py`` leads through one call of
 ``fit``. ``strategy.py`` adds what a job under ``horovodrun`` needs besides. The other files have
 one topic each: ``data``, ``resuming``, ``decisions``, ``metrics``, ``checkpoints``, ``loggers``,
-``replicas``, ``searches``, ``settings``, ``same_batch`` and ``logged_means``.
+``replicas``, ``searches``, ``settings``, ``same_batch``, ``logged_means``, ``skipping`` and
+``returns_none``.
 """
 
 from gossip_hvd.torch.trainers.lightning.callback import Attaching

@@ -14,7 +14,6 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from typing import Any, cast
 
-import torch
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
@@ -41,6 +40,8 @@ from gossip_hvd.torch.core.data.fingerprint import (
     is_same_data,
     is_shared,
 )
+from gossip_hvd.torch.core.data.overlap import warn_of_overlap
+from gossip_hvd.torch.core.data.row_sample import Reading
 from gossip_hvd.torch.trainers.lightning.patches import Patches, callbacks_of, module_of
 
 PLAIN_SAMPLERS = (DistributedSampler, ddp.DistributedSampler)
@@ -84,6 +85,7 @@ class TrainingData:
         self._division: list[list[int]] | None = None
         self._marker: object = None
         self._has_told = False
+        self._has_compared = False
         patches.wrap(trainer.fit_loop._data_source, "dataloader", self._request)
         patches.wrap(trainer._data_connector, "_prepare_dataloader", self._prepare)
         if session.current().own_job:
@@ -106,13 +108,17 @@ class TrainingData:
                 "same_batch of GossipCallback, or in the number of training loaders: "
                 f"{sorted(differing)}."
             )
+        prints = [[one["data"][i] for one in every] for i in range(len(loaders))]
+        if not self._spans_job:  # Loaders that are reloaded are not read again.
+            compare_rows(self._kind, [] if self._has_compared else loaders, prints)
+            self._has_compared = True
         seeds = [one["saved seed"] for one in every if one["saved seed"] is not None]
         self._seed = [*seeds, every[0]["seed"]][0]
         self._batches = None
         has_speed = any(one["has speed"] for one in every)
         is_even = not has_speed and all(one["batching"] == every[0]["batching"] for one in every)
         found = [
-            self._divide(loader, [one["data"][i] for one in every], every, is_even=is_even)
+            self._divide(loader, prints[i], every, is_even=is_even)
             for i, loader in enumerate(loaders)
         ]
         self._divided = [one for one in found if one is not None]
@@ -278,6 +284,8 @@ class TrainingData:
             "Each machine reads all the training data that the script gives it. If they have the "
             "same data, divide it by ddp.rank() and ddp.size()."
         )
+        if self._marker is not None:
+            text = "Each machine reads all of its own training data."
         if self._divided or self._trainer.fit_loop._combined_loader is None:
             text = describe_grown_batch(self.step_size, is_divided=bool(self._divided))
         screen.tell_at_start("batch", f"{text} {describe_remaining(self._trainer)}")
@@ -450,21 +458,22 @@ def global_seed() -> int:
     return int(os.environ.get("PL_GLOBAL_SEED", "0"))
 
 
+def compare_rows(kind: str, loaders: list[Any], prints: list[list[Fingerprint]]) -> None:
+    """Warn if these loaders' data overlap with other machines'; each has a list of fingerprints."""
+    datasets = {}
+    for number, loader in enumerate(loaders):
+        name = f" in loader {number}" if len(loaders) > 1 else ""
+        datasets[name] = Reading.of_loader(loader), prints[number]
+    warn_of_overlap(kind, datasets)
+
+
 def fingerprint_of_loader(loader: Any, *, reads: bool) -> Fingerprint:
-    """Samples are read in a worker if the loader has some: a file must not be open at a fork."""
+    """Return that of its data set, with a hash of the ``"order"`` of an unknown sampler."""
     if not is_indexed(loader):
         return {"length": None, "samples": None}
     if not reads:
         return {"length": len(loader.dataset), "samples": None}
-    (found,) = DataLoader(
-        cast(Any, [loader.dataset]),
-        batch_size=None,
-        collate_fn=fingerprint_of,
-        num_workers=min(1, loader.num_workers),
-        worker_init_fn=loader.worker_init_fn,
-        multiprocessing_context=loader.multiprocessing_context,
-        generator=torch.Generator(),
-    )
+    found = Reading.of_loader(loader).apply(fingerprint_of)
     sampler = _sampler_of(loader)
     if not (sampler is None or isinstance(sampler, KNOWN_SAMPLERS)):
         found["order"] = digest([epoch_order(sampler, False, 0, 0).tobytes()])

@@ -8,6 +8,9 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
+LIBRARIES = "lightning.", "pytorch_lightning.", "gossip_hvd."
+"""The modules whose classes are not the program's own begin like this."""
+
 
 class Patches(ExitStack):
     """Replaces attributes of single objects until it is closed; no class or module is changed."""

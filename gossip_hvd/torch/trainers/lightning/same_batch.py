@@ -29,6 +29,7 @@ from gossip_hvd.torch.core.data.step_weights import OwnPass, Step
 from gossip_hvd.torch.trainers.lightning.data import (
     WHAT_IS_GATHERED,
     batch_size_of,
+    compare_rows,
     describe_remaining,
     fingerprint_of_loader,
     global_seed,
@@ -36,11 +37,13 @@ from gossip_hvd.torch.trainers.lightning.data import (
 )
 from gossip_hvd.torch.trainers.lightning.logged_means import LoggedMeans, counting_logs
 from gossip_hvd.torch.trainers.lightning.patches import (
+    LIBRARIES,
     Patches,
     callbacks_of,
     class_names,
     module_of,
 )
+from gossip_hvd.torch.trainers.lightning.skipping import Skipping
 
 BATCH_HOOKS = (
     "on_train_batch_start",
@@ -48,8 +51,6 @@ BATCH_HOOKS = (
     "on_before_backward",
     "on_after_backward",
 )
-
-LIBRARIES = "lightning.", "pytorch_lightning.", "gossip_hvd."
 
 
 class SameBatchData:
@@ -66,6 +67,7 @@ class SameBatchData:
     """
 
     _same_batch: SameBatch
+    _skipping: Skipping
     _before_reading: RandomState
     _logs: LoggedMeans | None
     _step: Step
@@ -142,6 +144,7 @@ class SameBatchData:
         reads = self._reads_samples
         prints = {f"{i}": fingerprint_of_loader(one, reads=reads) for i, one in enumerate(loaders)}
         self._fingerprint = {"length": prints["0"]["length"], "parts": prints}
+        compare_rows("shared", [] if reloads else loaders, [[one] for one in prints.values()])
         self._before_reading.restore(self._generators)
         self._rows = None
         self._deferred = combined
@@ -166,6 +169,7 @@ class SameBatchData:
         self._before_step = before_step
         self._same_batch = SameBatch()
         self._patches.callback(self._same_batch.close)
+        self._skipping = Skipping(trainer, self._same_batch)
         logs_alike = len({one["logging"] for one in self._every}) == 1
         self._logs = LoggedMeans(trainer, self._patches) if logs_alike and trainer.loggers else None
         wrap(epoch_loop, "on_run_start", self._postpone_epoch)
@@ -206,6 +210,7 @@ class SameBatchData:
             progress.increment_completed()
             return
         self._own = own
+        self._skipping.require_batch(self._step, own)
         self._is_training_on_part = True
         try:
             is_last = self._step.is_last and not self._slots
@@ -255,9 +260,8 @@ class SameBatchData:
         division = self._same_batch.division
         if division.divides_passes and len(division.shapes) > 1:
             text += " training_step and hooks see only this machine's, with other batch indices."
-            messages.warn(
-                "divided passes", f"Warning: {_warning_of_hooks(trainer)}", where="machine"
-            )
+            if warning := _warning_of_hooks(trainer):
+                messages.warn("divided passes", f"Warning: {warning}", where="machine")
         screen.tell_at_start("batch", f"{text} {describe_remaining(trainer)}")
 
     def _gather_on_this_machine(self, gather: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -298,12 +302,14 @@ class SameBatchData:
         if not self._is_training_on_part:
             return training_step(*args, **kwargs)
         with self._step.noise(self._own):
-            return training_step(*args, **kwargs)
+            output = training_step(*args, **kwargs)
+        return self._skipping.agree_on(output, self._step, self._own)
 
     def _weighted_backward(
         self, backward: Callable[..., Any], loss: torch.Tensor, *args: Any, **kwargs: Any
     ) -> Any:
         if self._is_training_on_part:
+            self._skipping.note_backward(loss, self._step, self._own)
             loss = loss * self._step.gradient_weight(self._own)
         return backward(loss, *args, **kwargs)
 
