@@ -97,12 +97,18 @@ def run(func: Callable[..., R]) -> Callable[..., R]:
 
 
 class JoiningState(_Base):  # type: ignore[misc]
-    """Replaces two methods of Horovod's states; the first base of a state.
+    """Replaces three methods of Horovod's states; the first base of a state.
 
     A state has a ``_serializer``, and may have methods for what else nodes that join need.
     """
 
     _commits = Commits()
+
+    def restore(self) -> None:
+        """Go back to the last commit, which gossip may have left different; all ranks must call."""
+        super().restore()
+        for model in _models() if session.is_initialized() else ():
+            model.engine.replicas.suspect()
 
     def sync(self) -> None:
         """Load the values of rank 0; on a node that joins a running job, those of the others.

@@ -136,6 +136,7 @@ class Gossip(Rounds):
         # The exchange in flight belongs to the old weights, not to those that were loaded.
         model.run(model.engine.discard())
         set_state(model.engine, saved)
+        model.engine.replicas.suspect()
         model.listeners.remove(StartCheck)
 
     def begin_at(self, number: int) -> None:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from gossip_hvd import messages
 from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.engine_factory import EngineFactory, GossipSupport
-from gossip_hvd.adapter.first_meeting import FirstMeeting
+from gossip_hvd.adapter.first_meeting import FirstMeeting, is_broadcast_announced
 from gossip_hvd.adapter.host_reduction import HostReduction
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.round_driver import RoundDriver
@@ -32,11 +32,11 @@ from gossip_hvd.advice import name_of
 from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
+from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flights.backward import Source
 from gossip_hvd.engine.progress import Operation, Steps
 from gossip_hvd.engine.saving.state import begin_at
-from gossip_hvd.engine.weights.optimizer_state import OptimizerState
 from gossip_hvd.errors import BrokenOffError, ConfigError
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import AllReduce, Method
@@ -109,7 +109,7 @@ class Model:
         steps_later: bool = False,
     ) -> None:
         self.session, self.method, self.options = current, method, options
-        self.callbacks, self.sharded = callbacks, sharded
+        self.callbacks, self.sharded, self.steps_later = callbacks, sharded, steps_later
         self.number, self.skipped = next(_counter), 0
         self.key = f"gossip_hvd.{self.number}"
         self._record = Recorder(key=self.key)
@@ -259,6 +259,12 @@ class Model:
         if before is not None:
             before.close()
         self._built = self.factory.build(layout, memory, support, before)
+        if self.options.is_auto_method and not self.steps_later:  # A tape has no state to merge.
+            self.engine.replicas.watch(
+                is_broadcast_announced,
+                may_differ=self.session.replicas.apart,
+                ends_every_step=self.callbacks.allows_background_round is None,
+            )
         if self.sharded or (before is not None and before.number):
             self.first_meeting.forget()
         if before is not None:
@@ -306,6 +312,20 @@ class Model:
             device.reduced()
         self.host.follow(self.present_method)
 
+    def vote_on_gradients(
+        self, number: int, find_flags: Callable[[], Array], *, has_read: bool
+    ) -> Array | None:
+        """Return the result of ``FiniteVote.run``; None also if the nodes change meanwhile."""
+        engine, found = self.engine, list[Array | None]([None])
+
+        def vote() -> Steps:
+            found.append((yield from engine.finite_vote.run(number, find_flags, has_read=has_read)))
+
+        if engine.finite_vote.is_due(number):
+            steps = engine.membership.guard(vote(), rest=lambda: iter(()))
+            self.driver.run(engine, steps, self.session.world.rank)
+        return found[-1]
+
     def before_step(self, *, closure: bool = False) -> None:
         """The optimizer is about to step: rounds since its last step change the weights now.
 
@@ -328,12 +348,11 @@ class Model:
             self.run(self.engine.after_step())
         self.first_meeting.stepped()
 
-    def merge_if_due(self, state: OptimizerState) -> None:
+    def merge_if_due(self, state: Any) -> None:
         """End a step with the merge that a change from gossip to all-reduce needs."""
         if self.engine.needs_merge:
             self.run(self.engine.merge_replicas(state))
-            if self.engine.has_equal_replicas:
-                self.session.replicas.mark_equal()
+            self.session.replicas.mark_equal()
 
     @contextmanager
     def out_of_data(self) -> Iterator[None]:
@@ -344,6 +363,7 @@ class Model:
             yield
         finally:
             tuner.is_out_of_data = False
+            self.engine.replicas.suspect()  # Its loss scaler has missed the last steps.
 
     def replaced(self) -> None:
         """The program has set other weights: exchanges under way are not applied."""
@@ -430,7 +450,7 @@ class Model:
         """Go on with this round and a new state of the method; all nodes have equal weights."""
         self.run(self.engine.discard())
         begin_at(self.engine, number)
-        self.engine.tuner.note_resume()
+        self.engine.replicas.suspect()
         self.session.replicas.mark_equal()
 
     def meet_new_nodes(self) -> None:

@@ -30,6 +30,7 @@ from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.engine.autotune.tuner import Tuner
 from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.factor_exchange import FactorExchange
+from gossip_hvd.engine.finite_vote import FiniteVote
 from gossip_hvd.engine.flights.backward import DeviceSource, Source
 from gossip_hvd.engine.loop_checks import LoopChecks
 from gossip_hvd.engine.membership import FixedNodes
@@ -39,6 +40,7 @@ from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.scheduler import ROUNDS, Action, Scheduler
 from gossip_hvd.engine.weights.deferred import Deferred
 from gossip_hvd.engine.weights.edits import Edits
+from gossip_hvd.engine.weights.equal_replicas import EqualReplicas
 from gossip_hvd.engine.weights.lead import Lead
 from gossip_hvd.engine.weights.merge import Merge
 from gossip_hvd.engine.weights.optimizer_state import OptimizerState, StateMerge
@@ -73,6 +75,8 @@ class Engine:
         loss: of this node, equal on all its ranks; for methods with ``needs_loss``.
         lr_correction: keeps the factor for the learning rate; None without that option.
         samples_of: returns a rank's samples in a step; None if they are not known.
+        replicas: decides which steps end with a merge, before or under an all-reduce.
+        finite_vote: tells all ranks of a gradient that is not finite, if the adapter runs it.
     """
 
     def __init__(
@@ -97,6 +101,7 @@ class Engine:
             self.lr_correction = FactorExchange(self.rounds, corrected_model)
         self.samples_of: Callable[[int], float] | None = None
         self.tuner = tuner or Tuner()
+        self.replicas, self.finite_vote = EqualReplicas(self.rounds), FiniteVote(self.rounds)
         self._checks = LoopChecks(self.rounds, enabled=checks)
         self._changes = WeightChanges(self.rounds, self._checks, tuned=self.tuner.changes_options)
         self._backward_blocks = False
@@ -161,6 +166,7 @@ class Engine:
         If the step first computes gradients in a ``closure``, call ``before_update`` after that.
         """
         self._changes.before_step()
+        self.replicas.count_step()
         for action in self.scheduler.actions("before_step"):
             self._apply_action(action)
         self.ctx.values.place_arrays()
@@ -232,7 +238,14 @@ class Engine:
             self._apply_action(action)
             return
         method = self.method
+        if method.needs.replicated:
+            self.finite_vote.note_all_reduce()
         yield from self.tuner.run_round(run())
+        yield from self.replicas.after_round(
+            action.number,
+            has_gossiped=not method.needs.replicated,
+            is_out_of_data=self.tuner.is_out_of_data,
+        )
         yield from self._share_second_moment(action.number)
         if self.lr_correction and self.method.writes != method.writes:
             yield from self.lr_correction.begin_again()
@@ -352,11 +365,12 @@ class Engine:
 
     def merge_replicas(self, state: OptimizerState) -> Steps:
         """Make the nodes' weights and their optimizers' states equal; see ``needs_merge``."""
-        merge = StateMerge(self.rounds, state, on_merged=self.tuner.note_merge)
-        yield from self.together(partial(merge.vote, is_out_of_data=self.tuner.is_out_of_data))
-        if merge.all_have_data:
+        yield from self.together(self.replicas.compare_weights)
+        if self.replicas.weights_differ:
             yield from self.average()
-            yield from self.together(merge.between_nodes, merge.within_rank)
+        merge = StateMerge(self.rounds, state)
+        yield from self.together(merge.between_nodes, merge.within_rank)
+        self.replicas.note_merge()
 
     def keep_replica_state(self) -> Callable[[], None]:
         """Return a function that undoes what ``average`` does to the method's state.
@@ -407,6 +421,8 @@ class Engine:
         if self.lr_correction:
             self.lr_correction.restart()
         self._backward_blocks = False
+        self.replicas.restart()
+        self.finite_vote.restart()
         self.tuner.restart(self.rounds)  # Other nodes may have other links.
 
     def continue_at(self, number: int, *, pending: int = 0, begun: bool = False) -> None:
@@ -420,6 +436,7 @@ class Engine:
         start again, since their size was that of the old model.
         """
         self.continue_at(before.number)
+        self.replicas.suspect()  # Gossip may have left apart what was frozen then.
         self.loss, self.rounds.sequence = before.loss, before.rounds.sequence
         if self.lr_correction and before.lr_correction:
             self.lr_correction.resume(before.lr_correction)
@@ -495,13 +512,12 @@ class Engine:
     @property
     def has_equal_replicas(self) -> bool:
         """Whether all nodes step with one gradient, and no gossip has left them apart."""
-        return self.method.needs.replicated and self.tuner.merge_after is None
+        return self.method.needs.replicated and not self.replicas.may_differ
 
     @property
     def needs_merge(self) -> bool:
-        """Whether the job has changed to all-reduce, so that this step ends with a merge."""
-        first = self.tuner.merge_after
-        return first is not None and self.number > first
+        """Whether this step ends with a merge, since an all-reduce needs equal replicas."""
+        return self.replicas.needs_merge
 
     @property
     def state(self) -> State:

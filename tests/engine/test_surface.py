@@ -37,7 +37,7 @@ SURFACE = {
     # How far it is.
     *("state", "plan", "number", "pending", "reductions", "overdue", "in_step", "in_flight"),
     *("alone", "defers", "weights_pending", "warming_up", "edits", "edited", "unsent_bytes"),
-    *("tuner", "has_equal_replicas", "needs_merge"),
+    *("tuner", "has_equal_replicas", "needs_merge", "replicas", "finite_vote"),
 }
 
 EXCEPTIONS = {"observe/": {"ctx", "scheduler"}}
@@ -109,6 +109,8 @@ def test_no_adapter_assigns_the_state_of_the_method():
 
 def test_the_surface_exists():
     assert SURFACE - set(vars(Engine)) == {
+        "replicas",
+        "finite_vote",
         "loss",
         "lr_correction",
         "samples_of",

@@ -3,6 +3,9 @@
 Their weights differ anyway, so ``replicas`` cannot see it.
 A rank reports to its neighbours after reductions 2, 4, 8, 16, 32, 64, 96, …, and whenever a
 constant learning rate changes. It compares their reports with its own record of the same step.
+
+Under ``method="auto"`` a loss scaler skips the same steps on all ranks, so it excuses no lag.
+Frequent other skips end its gossip, so counts of steps are compared only after rare ones.
 """
 
 from __future__ import annotations
@@ -31,6 +34,9 @@ VALUES = 40
 SLACK = 8
 """Steps by which a schedule may lag, beyond those that a loss scaler is known to have skipped."""
 
+SETTLED = 24
+"""Reductions after a skipped step by which ``method="auto"`` has ended its gossip, if it does."""
+
 
 @dataclass
 class Record:
@@ -41,6 +47,7 @@ class Record:
         steps: of the optimizer.
         age: steps since the learning rates have changed.
         lags: whether its schedule may be behind that of other ranks for a good reason.
+        has_final_counts: False if ``method="auto"`` deals with its skipped steps, or may do so.
         rates: see ``Reading``.
         values: see ``Details``; empty except in a full report.
     """
@@ -49,6 +56,7 @@ class Record:
     steps: int
     age: int
     lags: bool
+    has_final_counts: bool
     rates: dict[str, float]
     values: dict[str, float]
 
@@ -71,6 +79,7 @@ class Hyperparameters(Check):
         self._own: deque[Record] = deque(maxlen=HISTORY)
         self._ahead: deque[tuple[int, Record]] = deque(maxlen=HISTORY)
         self._steps, self._next_full, self._lags = 0, 0, lags
+        self._last_skip, self._has_gossiped, self._has_returned = -SETTLED, False, False
 
     def on_step(self, reading: Reading | None) -> None:
         """Record the first step after this reduction, and report it if that is due."""
@@ -87,8 +96,11 @@ class Hyperparameters(Check):
             self._next_full = (count // stride + 1) * stride
             details = reading.details()
             values = dict(list(details.values.items())[:VALUES])
-            self._lags = self._lags or details.scaled
-        record = Record(count, self._steps, age, self._lags, reading.rates, values)
+            self._lags = self._lags or (details.scaled and not self.sampler.chooses_method)
+        self._note_skips(count, last)
+        is_settled = count - self._last_skip >= SETTLED and not self._has_returned
+        is_final = is_settled or not self.sampler.chooses_method
+        record = Record(count, self._steps, age, self._lags, is_final, reading.rates, values)
         self._own.append(record)
         if full or (last is not None and last.age and not age):
             rank = self.sampler.session.world.rank  # In a binary tree no rank gets many reports.
@@ -96,6 +108,12 @@ class Hyperparameters(Check):
             self.send(neighbours, record=asdict(record))
         for _ in range(len(self._ahead)):
             self._compare(*self._ahead.popleft())
+
+    def _note_skips(self, count: int, last: Record | None) -> None:
+        if last is not None and count > last.count + 1:
+            self._last_skip = count
+        self._has_returned = self._has_gossiped and self.sampler.all_reduces
+        self._has_gossiped |= not self.sampler.all_reduces
 
     def on_message(self, sender: int, message: Mapping[str, Any]) -> None:  # noqa: D102
         self._compare(sender, Record(**message["record"]))
@@ -134,7 +152,9 @@ def difference(a: Record, b: Record) -> tuple[str, str, str] | None:
     pairs = [(name, a.rates[name], b.rates[name]) for name in a.rates if name in b.rates]
     values = [(name, a.values[name], b.values[name]) for name in a.values if name in b.values]
     if not (a.lags or b.lags):
-        pairs += [*values, ("the number of optimizer steps", a.steps, b.steps)]
+        are_final = a.has_final_counts and b.has_final_counts
+        pairs += [one for one in values if are_final or one[0] != STATE_STEPS]
+        pairs += [("the number of optimizer steps", a.steps, b.steps)] if are_final else []
     else:
         # A scheduler may count only the steps that were taken; then it changes a rate later.
         counts = [(a.steps, b.steps), *((x, y) for name, x, y in values if name == STATE_STEPS)]

@@ -1,13 +1,14 @@
-"""Gives the optimizers of all nodes one state, when a job changes from gossip to all-reduce.
+"""Gives the optimizers of all nodes one state, before they go on with all-reduce.
 
 As in a merging restore, what an optimizer keeps for each weight, such as a momentum, becomes its
 mean over the nodes. A single number, such as a count of steps or a loss scale, becomes the largest
 of any rank. If only some nodes have a state for a parameter, all begin that one anew.
+States that are equal already are neither sent nor changed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Protocol
 from zlib import crc32
@@ -20,6 +21,7 @@ from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.vote import largest_everywhere
+from gossip_hvd.engine.weights.equal_replicas import largest_and_spread
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS
 
@@ -44,29 +46,19 @@ class OptimizerState(Protocol):
 
 
 class StateMerge:
-    """One merge of an optimizer's state on one rank, whose engine is drained.
+    """One merge of an optimizer's state on one rank, whose engine is drained."""
 
-    Attributes:
-        all_have_data: the result of ``vote``. If not, the merge must wait: the steps of a rank
-            without data lack the program's unscaling and schedule.
-    """
-
-    def __init__(
-        self, rounds: RoundRunner, state: OptimizerState, on_merged: Callable[[], None]
-    ) -> None:
-        self._rounds, self._state, self._on_merged = rounds, state, on_merged
-        self._merged: list[Entries | None] = []
-        self.all_have_data = False
-
-    def vote(self, *, is_out_of_data: bool) -> Steps:
-        """Find out whether any rank is out of data; all ranks must call."""
-        ctx, sequence = self._rounds.ctx, self._rounds.sequence
-        (is_any,) = yield from largest_everywhere(ctx, sequence, [float(is_out_of_data)], "merge")
-        self.all_have_data = not is_any
+    def __init__(self, rounds: RoundRunner, state: OptimizerState) -> None:
+        self._rounds, self._state = rounds, state
+        self._merged: list[Entries | None] | None = None
 
     def between_nodes(self) -> Steps:
         """Merge copies of the entries; a fault-tolerant job repeats this if a node is lost."""
         rounds, groups = self._rounds, self._state.read()
+        _, spread = yield from largest_and_spread(rounds, [], [_checksum_of_values(groups)])
+        self._merged = None
+        if not spread.any():
+            return
         mine = np.array([*map(_checksum_of_names, groups)], np.float64)
         votes = yield from largest_everywhere(rounds.ctx, rounds.sequence, [*mine, *-mine], PURPOSE)
         highest, negated_lowest = np.split(np.array(votes), 2)
@@ -81,9 +73,18 @@ class StateMerge:
 
     def within_rank(self) -> Steps:
         """Give the optimizer the merged entries, once all nodes have them."""
-        self._state.write(self._merged)
-        self._on_merged()
+        if self._merged is not None:
+            self._state.write(self._merged)
         yield from ()
+
+
+def _checksum_of_values(groups: Sequence[Entries]) -> int:
+    checksum = 0
+    for entries in groups:
+        checksum = crc32(repr(sorted(entries)).encode(), checksum)
+        for name in sorted(entries):
+            checksum = crc32(np.ascontiguousarray(entries[name]).data, checksum)
+    return checksum
 
 
 def _checksum_of_names(entries: Entries) -> int:

@@ -40,7 +40,10 @@ class SurplusRounds(Observer):
 
     def after_step(self) -> None:  # noqa: D102
         n, self._rounds = self._rounds, 0
-        self._in_a_row = self._in_a_row + 1 if n > 1 else 0
+        sampler = self.seen.sampler
+        # A loop's way shows under all-reduce; what auto's gossip adds to it are skipped steps.
+        may_be_skips = sampler.chooses_method and not sampler.all_reduces
+        self._in_a_row = self._in_a_row + 1 if n > 1 and not may_be_skips else 0
         if self._in_a_row == HABIT:
             self.seen.checks.warn(
                 "surplus rounds",

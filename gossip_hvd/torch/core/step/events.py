@@ -13,6 +13,7 @@ from gossip_hvd.adapter import iterations
 from gossip_hvd.adapter.checks.one_model import TrainedWeights
 from gossip_hvd.adapter.model import Callbacks, Model
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, running
+from gossip_hvd.adapter.replica_repair import repair_replicas
 from gossip_hvd.adapter.subscribers import observe_steps
 from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.blocks import Segments
@@ -38,6 +39,7 @@ from gossip_hvd.torch.core.step.parameters import TrainedParameters
 from gossip_hvd.torch.core.step.projections import Projections
 from gossip_hvd.torch.core.step.ready import ReadyGradients
 from gossip_hvd.torch.core.step.shadows import LATER, SKIPPED, STEPPED, UNUSED, Shadows
+from gossip_hvd.torch.core.step.skipping import SkippingScript
 from gossip_hvd.torch.core.step.weight_copies import WeightCopies
 
 
@@ -85,6 +87,7 @@ class Training:
         self.parameters.build(layout)
         self.shadows = Shadows(model, self.parameters, optimizer)
         self.projections = Projections(model)
+        self._script = SkippingScript(model, self.parameters)
         seen = Observed(
             model,
             optimizer,
@@ -124,6 +127,7 @@ class Training:
     def begins(self) -> None:
         """A backward pass begins that ends with a reduction."""
         self.model.reclaim()
+        self._script.take_back()
         self._observers.tell("begins")
         self.optimizer.reorder_hooks()
         parameters = self.parameters
@@ -177,9 +181,12 @@ class Training:
         self._inform_engine()
         self._observers.tell("reduced_in_node")
         self.model.reduced()
+        if self._script.share_overflow(is_out_of_data=self.shadows.following) and self._early:
+            self._early.note_overflow()
         self._observers.tell("reduced")
         self.shadows.pending = self.shadows.leader is not None
         iterations.reduced(self.model)
+        self._script.hand_to_script()
 
     def before_step(self, closure: Closure | None) -> Closure | None:
         """The optimizer is about to step; returns the closure that it is to call."""
@@ -189,6 +196,7 @@ class Training:
         self._observers.tell("called")
         if closure is None and not self._skipping:
             self._synchronize()
+        self._script.take_back()
         # The learning rates may have changed since backward.
         rates = self._rates() if model.method.needs_rate else []
         if not (model.engine.alone or self.shadows.following):
@@ -217,6 +225,7 @@ class Training:
         if self._early:
             self._early.after_step()
         self.reduction.used()
+        self._script.stepped()
         self.shadows.agree_on(STEPPED)
         if not self.parameters.resting:
             self.parameters.copies.require_named()
@@ -227,7 +236,7 @@ class Training:
         self.projections.due = not self.parameters.resting
         iterations.stepped(self.model)
         self.model.after_step()
-        self.model.merge_if_due(self.parameters.state)
+        repair_replicas(self.model, self.parameters.state, self.sampler.read_weights)
         self.model.count_step()
 
     def step_failed(self) -> None:
@@ -278,6 +287,7 @@ class Training:
             loss = closure()
             if not skipping:
                 self._synchronize()
+            self._script.take_back()
             self._observers.tell("after_closure")
             if self._early:
                 self._early.before_step()
@@ -406,6 +416,7 @@ class Training:
             self.parameters.state_loaded = True
 
     def _before_zero_grad(self) -> None:
+        self._script.take_back()
         self.end_skipped_step()
         self.reduction.used(cleared=True)
 

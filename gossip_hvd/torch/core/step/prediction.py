@@ -242,6 +242,10 @@ class Predictions(ReadyGradients):
 
     # During the step ---------------------------------------------------------------------------
 
+    def note_overflow(self) -> None:
+        """Take another rank's overflow for this one's, since the loss scale changes here too."""
+        self._square = math.inf
+
     def before_step(self) -> None:
         """Find the number by which the program has multiplied the gradients, if there is one."""
         fields = sorted(self._norms)

@@ -224,6 +224,9 @@ class ReadyGradients:
         """Return what the parameters of these fields have in ``grad`` now."""
         return [*map(attrgetter("grad"), map(self._parameters.__getitem__, fields))]
 
+    def note_overflow(self) -> None:
+        """The gradient of some rank is not finite, so the step may be skipped."""
+
     def before_step(self) -> None:
         """The optimizer is about to step."""
 

@@ -1,0 +1,94 @@
+"""Tells all ranks of a gossiping ``method="auto"`` which gradients are not finite on any of them.
+
+Under all-reduce they all see that, and a script that reads its gradients relies on it: its loss
+scale, its schedule and its count of steps stay equal only if all ranks skip the same steps.
+
+A vote is a barrier, so only a job whose script reads its gradients on some rank votes in every
+step. The same vote tells the ranks whether it does. Other jobs vote in their first step of gossip,
+and seldom after that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+
+import numpy as np
+
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.rounds import RoundRunner
+from gossip_hvd.engine.vote import Agreement
+from gossip_hvd.failures.waits import Subject
+from gossip_hvd.transport.exchange import tag_of
+
+PURPOSE = "say whether their gradients are finite"
+
+PERIOD = 64
+"""Rounds between two votes of a job whose script has not read its gradients so far."""
+
+FIRST_VOTES = 2
+"""A job that is resumed under gossip knows only in its second step whether the script reads."""
+
+MOST_DIRECT = 16
+"""Up to so many ranks tell each other directly, which takes half of a round trip."""
+
+CHUNK = 7
+"""In the tag; no other vote has it, so this one can run beside any flight."""
+
+
+class FiniteVote:
+    """The votes of one model on one rank.
+
+    Attributes:
+        is_on: whether the job votes in every step of gossip; equal on all ranks.
+    """
+
+    def __init__(self, rounds: RoundRunner) -> None:
+        self._rounds = rounds
+        self.restart()
+
+    def restart(self) -> None:
+        """Forget what the ranks have agreed on, since the nodes have changed."""
+        self.is_on, self._votes_due = False, FIRST_VOTES
+
+    def note_all_reduce(self) -> None:
+        """Vote in the first step of any gossip that follows this round."""
+        self._votes_due = max(self._votes_due, 1)
+
+    def is_due(self, number: int) -> bool:
+        """Return whether the gradients before this round have a vote; equal on all ranks."""
+        rounds = self._rounds
+        # Before the first round of their view, ranks may still be in different views.
+        if rounds.method.needs.replicated or rounds.alone or number <= rounds.scheduler.start:
+            return False
+        return self.is_on or self._votes_due > 0 or number % PERIOD == 0
+
+    def run(
+        self, number: int, find_flags: Callable[[], Array], *, has_read: bool
+    ) -> Generator[Subject, None, Array]:
+        """Return which flags any rank has set; all ranks must call, if the vote ``is_due``.
+
+        Args:
+            number: of the round that follows these gradients.
+            find_flags: returns what is not finite in this rank's gradients, as booleans.
+            has_read: whether this rank's script has ever read its gradients before a step.
+        """
+        flags = find_flags()
+        votes = np.append(flags, has_read)
+        for subject in self._any_rank(number, votes):
+            self._rounds.poll()  # A peer may need a delayed round before it gets here.
+            yield subject
+        self.is_on |= bool(votes[-1])
+        self._votes_due = max(0, self._votes_due - 1)
+        return votes[:-1].reshape(flags.shape)
+
+    def _any_rank(self, number: int, votes: Array) -> Generator[Subject, None, None]:
+        ctx, tag = self._rounds.ctx, tag_of("vote", number, 1, CHUNK)
+        ranks = sorted(rank for node in ctx.nodes for rank in node)
+        others = [rank for rank in ranks if rank != ctx.rank]
+        agreement = Agreement(ctx, number, PURPOSE, in_node=False)
+        if len(ranks) <= MOST_DIRECT:
+            yield from agreement.largest(votes, tag, others, others)
+            return
+        children, parent = (others, []) if ctx.rank == ranks[0] else ([], ranks[:1])
+        yield from agreement.largest(votes, tag, children, parent)
+        yield from agreement.largest(votes, tag, parent, children)
