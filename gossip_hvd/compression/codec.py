@@ -7,6 +7,7 @@ give it a row in ``tests/compression/test_codecs.py``.
 
 from __future__ import annotations
 
+import ctypes
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple
@@ -14,7 +15,7 @@ from typing import Any, ClassVar, NamedTuple
 import numpy as np
 
 from gossip_hvd import seeded_random
-from gossip_hvd.buffer.layout import Chunk, Layout
+from gossip_hvd.buffer.layout import ALIGN, Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, Scattered, dtype_of
 from gossip_hvd.buffer.numpy_compat import cast_into
@@ -46,6 +47,8 @@ class Side(NamedTuple):
             ``encode`` reads them, ``decode`` writes them.
         out: memory that ``decode`` may use for its result.
         rows: for a relative codec, those of the message; None if it holds one tensor.
+        squares: for a normalized codec, the running mean squares of the values, which all nodes
+            have alike; see ``normalized.py``.
     """
 
     key: int = 0
@@ -54,6 +57,23 @@ class Side(NamedTuple):
     distances: Array | None = None
     out: Array | None = None
     rows: Rows | None = None
+    squares: Array | None = None
+
+
+class Records(NamedTuple):
+    """How a message consists of records of one size, each of which stands for some values.
+
+    A record has a head, which may be empty, and a body. A message has all heads, then all bodies,
+    and then any other bytes.
+
+    Attributes:
+        number: of the records.
+        head, body: those of a record whose values are all zero.
+    """
+
+    number: int
+    head: bytes
+    body: bytes
 
 
 class Codec(ABC):
@@ -100,6 +120,10 @@ class Codec(ABC):
     def decode(self, message: Bytes, side: Side) -> Array:
         """The values of a message: in float32, unless the codec has a ``dtype``."""
 
+    def records(self, size: int) -> Records | None:
+        """The records of a message of ``size`` values; None if empty ones cannot be left out."""
+        return None
+
     def add(self, message: Bytes, weight: float, out: Array) -> None:
         """``out ← out + weight · values``, in float32."""
         out += np.float32(weight) * self.decode(message, Side())
@@ -111,11 +135,45 @@ class Codec(ABC):
             self.add(messages[node], shares[node] if shares else 1 / len(messages), total)
         return total
 
-    def quantized(self, values: Array, key: int, address: int = 0) -> Array:
+    def quantized(
+        self, values: Array, key: int, address: int = 0, squares: Array | None = None
+    ) -> Array:
         """What a receiver gets of these values; not for a relative codec."""
         message = np.empty(self.nbytes(values.size), np.uint8)
-        self.encode(values, message, Side(key, address))
-        return self.decode(message, Side(out=np.empty(values.size, np.float32)))
+        self.encode(values, message, Side(key, address, squares=squares))
+        return self.decode(message, Side(out=np.empty(values.size, np.float32), squares=squares))
+
+
+class BlockCodec(Codec):
+    """A codec in which each block of neighbouring values has a scale of its own.
+
+    Attributes:
+        itemsize: bytes of a value in memory.
+    """
+
+    itemsize: int
+
+    @property
+    def block(self) -> int:
+        """Values that share a scale; tensors begin at multiples of it."""
+        return min(16, ALIGN // self.itemsize)
+
+    def first_number(self, side: Side) -> int:
+        """Return the number from which the first value is rounded at random; the next count on."""
+        return (side.key + side.address // self.itemsize) % 2**32
+
+    @abstractmethod
+    def size_of(self, message: Bytes) -> int:
+        """Return the number of values in a message."""
+
+    @property
+    @abstractmethod
+    def loops(self) -> ctypes.CDLL | None:
+        """The library with ``gossip_encode_range`` and ``gossip_decode_range``, or None.
+
+        They take n values of a message of ``size``, from the index ``at`` on, which is a multiple
+        of 768. They need a C compiler, and blocks of 16 values.
+        """
 
 
 class FusedCodec(Codec):
@@ -131,7 +189,7 @@ class FusedCodec(Codec):
         """Encode what ``mixing.mean`` gives for x and the received messages, which may be none."""
 
     @abstractmethod
-    def decode_into(self, message: Bytes, x: Scattered) -> None:
+    def decode_into(self, message: Bytes, x: Scattered, side: Side) -> None:
         """Replace x by the values of a message."""
 
 

@@ -254,6 +254,17 @@ void gossip_unscale(float *x, const uint8_t *message, long size, int block, int 
     decode(x, size, from, behind(from, size).integers);
 }
 
+/* See `BlockCodec.loops`. */
+void gossip_encode_range(const float *x, long n, uint8_t *message, long size, long at, int bits,
+                         uint32_t first) {
+    encode(x, n, behind(start_of(message, size, BLOCK, bits), at), first + (uint32_t)at);
+}
+
+void gossip_decode_range(float *x, long n, const uint8_t *message, long size, long at, int bits) {
+    Cursor from = start_of(message, size, BLOCK, bits);
+    decode(x, n, behind(from, at), behind(from, size).integers);
+}
+
 /* An all-reduce of float32 tensors where they lie; zeros fill a tensor's last block --------- */
 
 /* Messages of `size` values: the one to write, and the `count` that are averaged into it. */

@@ -15,17 +15,17 @@ import ctypes
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import ClassVar, cast
 
 import numpy as np
 
 from gossip_hvd.buffer.compiled import load
-from gossip_hvd.buffer.layout import ALIGN, Chunk, Layout
+from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, Scattered, dtype_of, pointer
-from gossip_hvd.compression.codec import CODECS, Codec, FusedCodec, Side
+from gossip_hvd.compression.codec import CODECS, BlockCodec, Codec, FusedCodec, Records, Side
 
 NOT_FINITE = 255
 """The scale of a block that is read as NaN; all others are the exponent of s as a float32."""
@@ -35,7 +35,7 @@ MULTIPLIERS = 0x85EBCA6B, 0xC2B2AE35
 
 
 @dataclass(frozen=True)
-class Scaled(FusedCodec):
+class Scaled(FusedCodec, BlockCodec):
     """Block-scaled quantization with stochastic rounding.
 
     Attributes:
@@ -53,9 +53,9 @@ class Scaled(FusedCodec):
         return Scaled(self.bits, dtype_of(chunks[0].dtype).itemsize)
 
     @property
-    def block(self) -> int:
-        """Values that share a scale; tensors begin at multiples of it."""
-        return min(16, ALIGN // self.itemsize)
+    def loops(self) -> ctypes.CDLL | None:
+        """See ``BlockCodec``."""
+        return _library() if self.block == 16 else None
 
     @property
     def most(self) -> int:
@@ -65,6 +65,18 @@ class Scaled(FusedCodec):
     def nbytes(self, size: int) -> int:
         """Bytes of a message of ``size`` values, which are whole blocks."""
         return size // self.block + size * self.bits // 8
+
+    def size_of(self, message: Bytes) -> int:
+        """See ``BlockCodec``."""
+        return message.size // self.nbytes(self.block) * self.block
+
+    def records(self, size: int) -> Records:
+        """A record is a block, and its head is the scale."""
+        return Records(size // self.block, self._empty_block[:1], self._empty_block[1:])
+
+    @cached_property
+    def _empty_block(self) -> bytes:
+        return self._written(np.zeros((1, self.block), np.float32), 0).tobytes()
 
     def encode(self, values: Array, out: Bytes, side: Side) -> None:
         """See ``Codec``."""
@@ -97,17 +109,12 @@ class Scaled(FusedCodec):
         first = ctypes.c_uint32(self.first_number(side))
         cast(ctypes.CDLL, _library()).gossip_scale_mean(*x, *self._message(out), first, *terms)
 
-    def decode_into(self, message: Bytes, x: Scattered) -> None:
+    def decode_into(self, message: Bytes, x: Scattered, side: Side) -> None:
         """See ``FusedCodec``."""
         cast(ctypes.CDLL, _library()).gossip_unscale_into(*x, *self._message(message))
 
-    def first_number(self, side: Side) -> int:
-        """Return the number whose hash is u for the first value; the next values count on."""
-        return (side.key + side.address // self.itemsize) % 2**32
-
     def _message(self, message: Bytes) -> tuple[object, ...]:
-        size = message.size // self.nbytes(self.block) * self.block
-        return pointer(message), ctypes.c_long(size), self.bits
+        return pointer(message), ctypes.c_long(self.size_of(message)), self.bits
 
     def _arguments(self, x: Array, message: Bytes) -> tuple[object, ...]:
         assert message.size == self.nbytes(x.size)

@@ -44,7 +44,7 @@ import numpy as np
 
 from gossip_hvd.advice import either
 from gossip_hvd.buffer.device import cut_grains
-from gossip_hvd.buffer.memory import Bytes, Memory
+from gossip_hvd.buffer.memory import Bytes, Memory, PlainMemory
 from gossip_hvd.buffer.mixing import mean
 from gossip_hvd.elastic.service import Membership
 from gossip_hvd.elastic.transactions import Missing, Transactions
@@ -58,7 +58,7 @@ from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.weights.values import Snapshot
 from gossip_hvd.errors import ConfigError, NodeLostError
 from gossip_hvd.failures.waits import Subject
-from gossip_hvd.methods import Method
+from gossip_hvd.methods import Method, RoundedAllReduce
 from gossip_hvd.methods.contract import Arrival, Context, Slots, State
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS, Round
 from gossip_hvd.topology.nodes import Cluster
@@ -122,6 +122,7 @@ class ElasticNodes(FixedNodes):
         self._shard_votes: ShardVotes | None = None
         self._rounds_begun = 0
         self._trained = not membership.joining
+        self._has_common_rms = not self._view.number
         # Of the open transaction: what follows if ``guard`` drops it, the round that is repeated
         # then, and the result that this rank waits for.
         self._if_dropped: list[Callable[[], None]] = []
@@ -236,12 +237,16 @@ class ElasticNodes(FixedNodes):
         with self._membership.lock:
             if self._membership.agreeing or self._membership.view is not self._view:
                 return False
+            if self._normalizes and not self._has_common_rms:
+                return False
             if self.engine.method.when(number) == "step":
                 self._rounds_begun = number + 1
             return True
 
     def begin_round(self, number: int) -> Steps:
         """Wait while ranks agree on a view; then open the transaction of a mean of gradients."""
+        if not self._has_common_rms and number >= self._view.start.rounds:
+            yield from self._share_running_rms()
         yield from self._transactions.wait_for_decision()
         engine = self.engine
         # The round may become complete while ranks agree on a view, which must begin after it.
@@ -252,6 +257,23 @@ class ElasticNodes(FixedNodes):
         if engine.method.needs.replicated or _averages_gradients(engine.plan(number)):
             self._repeat_if_dropped(number, engine.pending)
             self._await_mean(partial(self._take_mean, GRADIENTS))
+
+    @property
+    def _normalizes(self) -> bool:
+        method = self.engine.method
+        return isinstance(method, RoundedAllReduce) and method.is_normalized
+
+    def _share_running_rms(self) -> Steps:
+        """Give all nodes one running RMS: new ones lack it, and others may lack its last update."""
+        ctx = self._control.ctx
+        if self._normalizes:
+            memory = PlainMemory({WEIGHTS: ctx.rms.logarithms()})
+            mean = MeanOfTrained(trained=ctx.rms.has_history)
+            yield from self._control.average_slot(ctx.on(memory), WEIGHTS, mean)
+            ctx.rms.take_logarithms(memory[WEIGHTS])
+        else:
+            ctx.rms.forget()
+        self._has_common_rms = True
 
     def end_round(self, number: int) -> Steps:
         """Commit a mean of gradients, without waiting for other ranks."""
@@ -422,6 +444,8 @@ class ElasticNodes(FixedNodes):
 
     def _regroup(self, ctx: RankContext, *, together: bool) -> None:
         self._control.regroup(self._view.start.rounds, together=together)
+        ctx.rms.restore(self._control.ctx.rms.saved())
+        self._has_common_rms = False
         self._control.set_context(ctx)
 
     def resynchronize(self) -> Steps:

@@ -31,6 +31,8 @@ from gossip_hvd.engine.arithmetic.chunks import (
     narrow_slots,
     on_wire,
 )
+from gossip_hvd.engine.arithmetic.compaction import Route
+from gossip_hvd.engine.arithmetic.running_rms import RunningRms
 from gossip_hvd.engine.flights.late_sends import LateSends
 from gossip_hvd.engine.flights.shard_votes import ShardVotes
 from gossip_hvd.engine.weights.values import Values
@@ -88,6 +90,8 @@ class RankContext:
         values: the payload slots and the method's own arrays.
         buffers: memory for as many flights as may be under way.
         late_sends: what an earlier round has yet to send to a late receiver.
+        rms: by which a normalized all-reduce divides the gradients.
+        compact_sizes: see ``Compaction``.
         rows: those in which a relative codec quantizes the model.
         distances: how far apart nodes are; empty unless the wire has 8 bits or less.
     """
@@ -132,6 +136,8 @@ class RankContext:
         self.shard = [self.layout.share(count, i) for i in range(self.index, count, self.ranks)]
         self.values = Values(memory, self.layout, self.shard)
         self.buffers, self.late_sends = [Buffers()], LateSends()
+        self.rms = RunningRms(self.layout, self.shard)
+        self.compact_sizes: dict[Route, int] = {}
         self._carried: dict[tuple[str, int, str, str, str | Codec | None], list[ChunkFormat]] = {}
         self.sending.use_estimator_of(self.asking)
         dtypes = {field.dtype for field in self.layout.fields}
@@ -190,7 +196,7 @@ class RankContext:
             return self
         ctx = replace(self, memory=self.values.memory, **changes)
         ctx.values, ctx.buffers = self.values, [Buffers() for _ in self.buffers]
-        ctx.late_sends = self.late_sends
+        ctx.late_sends, ctx.rms, ctx.compact_sizes = self.late_sends, self.rms, self.compact_sizes
         return ctx
 
     def on(self, memory: Memory) -> RankContext:

@@ -25,6 +25,7 @@ import numpy as np
 from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.arithmetic.chunks import Buffers, SentSnapshot
+from gossip_hvd.engine.arithmetic.means import update_running_rms
 from gossip_hvd.engine.flights.backward import (
     Source,
     gossips_early,
@@ -326,6 +327,7 @@ class RoundRunner:
         self._report_notes(flight)
         if flight.touches_model:
             flight.spec.ctx.values.memory.save(flight.spec.plan.slots)
+            update_running_rms(flight.spec, flight.stages[-1].states if flight.stages else ())
 
     def _detach_from_late_peers(self, flight: Flight) -> None:
         """Leave the sends to late receivers to the background, unless older ones are there."""

@@ -11,7 +11,7 @@ SKIPPED_STEPS = "skipped steps"
 """The topic of the finding that the script skips more steps under gossip than before it."""
 
 QUANTIZATION_ERROR = "quantization error"
-"""The topic of the finding that the all-reduce that runs now has too few bits for this job."""
+"""The topic of the finding that some all-reduces have too few bits for this job."""
 
 SHUFFLED_DATA = "shuffled data"
 """The topic of the finding that the nodes' gradients differ only by noise."""
@@ -25,8 +25,11 @@ class Finding:
         topic: one of the names above.
         step: the number of gradient reductions after which it was found.
         reason: a clause for the user, such as "the nodes' data differ (correlation 0.31)".
+        too_coarse: with ``QUANTIZATION_ERROR``, all candidates with too few bits, by their keys
+            in ``ALL_REDUCES`` and ``HOST_ALL_REDUCES``. They need not include the one that runs.
     """
 
     topic: str
     step: int
     reason: str
+    too_coarse: tuple[str, ...] = ()

@@ -57,6 +57,8 @@ TABLE = {
     "int6": (0.75 + 8 / 512, 0.06),
     "int4": (0.5 + 8 / 512, 0.2),
     **{f"scaled{k}": (k / 8 + 1 / 16, 2.5 / (2 ** (k - 1) - 1)) for k in range(2, 9)},
+    **{f"normalized{k}": (k / 8 + 1 / 16, 2.5 / (2 ** (k - 1) - 1)) for k in range(2, 9)},
+    "five_levels": (17 / 48, 0.45),
     **{f"rotated{k}": (k / 8 + 2 / 128, 3 * 0.55**k) for k in range(2, 9)},
 }
 """For each codec the bytes of a value, and a bound of its relative error in a round."""
@@ -149,8 +151,8 @@ def test_all_reduce(name):
     np.testing.assert_array_equal(found, vector.values("gradients"))
     assert (found == found[0]).all()
     assert 0 < error(found[0], START.mean(axis=0)) < bound
-    assert predicted(Mean(name)) == 6 * SIZE * nbytes
-    assert sent(ours) == pytest.approx(6 * SIZE * nbytes, rel=0.04)  # with the keys of rotations
+    assert predicted(Mean(name)) == pytest.approx(6 * SIZE * nbytes, rel=1e-3)  # with a checksum
+    assert sent(ours) == pytest.approx(6 * SIZE * nbytes, rel=0.05)  # with keys and checksums
 
 
 @pytest.mark.parametrize("timing", ["atc", "awc"])

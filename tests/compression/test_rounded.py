@@ -60,7 +60,7 @@ def test_the_fused_loops_have_the_bits_of_numpy(bits: int, nodes: int, monkeypat
     for row, message in zip(rows[1:], received, strict=True):
         codec.encode(row, message, Side(1))
     codec.encode_mean(tensors, received, found, side)
-    codec.decode_into(found, tensors)
+    codec.decode_into(found, tensors, side)
     memory.read(*whole, decoded := np.empty(layout.nbytes, np.uint8))
 
     monkeypatch.setattr(scaled, "_library", lambda: None)

@@ -102,6 +102,8 @@ class TunedJob:
         self.simulation = Simulation(cluster, method, LAYOUT, slots=slots)
         self.states = [Momentum(cluster.node_of(rank)) for rank in range(cluster.size)]
         self.simulation.fill(np.random.default_rng(0).normal(size=self.simulation.nodes().shape))
+        for slot in slots:  # Empty blocks would not travel.
+            self.simulation.fill(self.simulation.nodes(), slot)
         board, clock = (
             Switchboard(cluster.size, slowest=0, network=self.network),
             self.network.clock,

@@ -109,6 +109,7 @@ class TimedJob:
         options = {"seed": seed, "slots": (GRADIENTS,), "timing": self.timing, **self.options}
         method = method_of(self.method)
         simulation = Simulation(cluster, method, Layout.blocks(fields), **options)
+        simulation.fill([[1.0]] * len(cluster.nodes), GRADIENTS)  # Empty blocks would not travel.
         network = VirtualNetwork(cluster.nodes, self.bandwidth, self.round_trip)
         board = Switchboard(size, slowest=0, network=network)
         for engine in simulation.engines if method.tunes(simulation.engines[0].state) else ():

@@ -15,9 +15,12 @@ import numpy as np
 from gossip_hvd.analysis.simulation.exchange import Turn
 from gossip_hvd.analysis.simulation.table import Rows
 from gossip_hvd.buffer.layout import Chunk, ChunkGrid
+from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.codec import Codec, key_of
+from gossip_hvd.compression.normalized import Normalized
 from gossip_hvd.engine.arithmetic.chunks import mean_codec
+from gossip_hvd.engine.arithmetic.running_rms import RunningRms
 from gossip_hvd.methods.contract import Arrival
 from gossip_hvd.methods.plan import GRADIENTS, Round
 
@@ -47,15 +50,18 @@ class Mean:
         turn: the round.
         plan: of node 0.
         grid: the cells of the parts; part j is summed by node j.
+        rms: of a normalized all-reduce, which all nodes have alike; it is updated here.
 
     Attributes:
-        sent: bytes that each node has sent, notes included.
+        sent: bytes that each node has sent, notes and empty blocks included.
         links: None, as all nodes wait for all.
     """
 
     links = None
 
-    def __init__(self, turn: Turn, plan: Round, grid: ChunkGrid) -> None:
+    def __init__(
+        self, turn: Turn, plan: Round, grid: ChunkGrid, rms: RunningRms | None = None
+    ) -> None:
         nodes, size = len(turn.states), turn.table.dtype.itemsize
         self.turn, self.plans = turn, [plan] * nodes
         names, layout = [stage.codec_name for stage in plan.stages], turn.table.layout
@@ -63,7 +69,7 @@ class Mean:
         if plan.slots == (GRADIENTS,) and not names[0]:  # Only the order of the terms matters.
             chunks = (c if c.first is None else replace(c, unit=c.first) for c in grid.chunks)
             grid = replace(grid, chunks=tuple(chunks))
-        self._plan, self._grid = plan, grid
+        self._plan, self._grid, self._rms = plan, grid, rms or RunningRms(layout, ())
         self._heard = dict(enumerate(turn.notes)) if turn.notes[0].size else {}
         self._owners = np.concatenate(
             [np.full(cell.nbytes // size, cell.unit) for cell in grid.chunks]
@@ -74,9 +80,7 @@ class Mean:
             if not self._sum_together(slot):
                 for cell in grid.chunks:
                     self._sum_alone(slot, cell).scatter()
-            for cell, codec in back.items():
-                if codec:
-                    self._round(slot, codec, cell.unit, cell)
+            self._round_means(slot, {cell: codec for cell, codec in back.items() if codec})
             self._share(slot)
         parts, means = self._bytes_by_part(there), self._bytes_by_part(back)
         self.sent = len(plan.slots) * (parts.sum() - parts + (nodes - 1) * means)
@@ -101,12 +105,24 @@ class Mean:
             self._round(slot, codec, node, table.everything)
         table[slot][own] = kept
 
-    def _round(self, slot: str, codec: Codec, node: int, cell: Chunk) -> None:
+    def _round_means(self, slot: str, codecs: Mapping[Chunk, Codec]) -> None:
+        """Every owner rounds its means."""
+        sent = [(codec, c, self._round(slot, codec, c.unit, c)) for c, codec in codecs.items()]
+        if means := [(codec, c, data) for codec, c, data in sent if isinstance(codec, Normalized)]:
+            self._rms.learn(means, self.turn.states[0].seed, self.turn.number)
+
+    def _round(self, slot: str, codec: Codec, node: int, cell: Chunk) -> Bytes:
+        """Replace a node's values by what a receiver gets of them; return the message."""
         turn = self.turn
         values = turn.table[slot][node, turn.table.columns(cell)]
-        key = key_of(turn.states[node].seed, turn.number, node)
+        side = self._rms.side(codec, cell, key_of(turn.states[node].seed, turn.number, node))
+        message = np.empty(codec.nbytes(values.size), np.uint8)
         with np.errstate(over="ignore"):
-            values[...] = codec.quantized(values, key, cell.start)
+            codec.encode(values, message, side)
+            values[...] = codec.decode(
+                message, side._replace(out=np.empty(values.size, np.float32))
+            )
+        return message
 
     def _sum_together(self, slot: str) -> bool:
         """Sum all parts as if they were one cell; False if the owners' calls must be apart."""

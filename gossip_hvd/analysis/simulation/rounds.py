@@ -24,6 +24,7 @@ from gossip_hvd.analysis.simulation.wire import Rounding
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.turns import turn_grid
 from gossip_hvd.engine.arithmetic.chunks import narrow_slots
+from gossip_hvd.engine.arithmetic.running_rms import RunningRms
 from gossip_hvd.engine.flights.backward import (
     gossips_early,
     interleaves,
@@ -114,6 +115,7 @@ class VectorRounds:
         self._segments = layout.segment_grid(ranges)
         stripe = pipelined_chunk(layout) if interleaves(method) else None
         self._parts = layout.part_grid(nodes, ranges, stripe=stripe)
+        self._rms = RunningRms(layout, ())
         self._rounding = Rounding(wire_dtype, layout, self._segments.chunks, nodes, seed)
         self._wire_dtype = wire_dtype
         self.drift_correction = (drift_correction or DriftCorrection()).of_method(method)
@@ -429,7 +431,7 @@ class VectorRounds:
     def _mean(
         self, method: Method, plan: Round, contexts: Sequence[Context], *, early: bool = False
     ) -> Mean:
-        mean = Mean(self._new_turn(method, contexts), plan, self._parts)
+        mean = Mean(self._new_turn(method, contexts), plan, self._parts, self._rms)
         self._sent(mean, early=early)
         return mean
 

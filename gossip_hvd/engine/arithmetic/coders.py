@@ -157,6 +157,10 @@ class Coder:
         """What is sent to a peer."""
         return ChunkMessage(peer, tag, data, state.key[1], state=state)
 
+    def expected(self, state: ChunkState, peer: int, data: Bytes) -> Message:
+        """What is received from a peer, so that ``data`` holds its message in the end."""
+        return ChunkMessage(peer, state.tag, data, state.key[1], state=state)
+
     def room(self, state: ChunkState, data: Bytes) -> Array:
         """The memory of a message that will arrive, as ``read`` takes it."""
         return data.view(state.format.dtype)

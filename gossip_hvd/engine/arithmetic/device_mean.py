@@ -22,6 +22,7 @@ from gossip_hvd.compression.codec import Side
 from gossip_hvd.engine.arithmetic.chunks import ChunkState, Kind
 from gossip_hvd.engine.arithmetic.coders import Coder, Outbox
 from gossip_hvd.engine.arithmetic.device_stage import Batch, DeviceStage
+from gossip_hvd.engine.arithmetic.means import mean_message, side_of
 from gossip_hvd.engine.flights.backward import DeviceSource
 from gossip_hvd.engine.flights.spec import RoundSpec
 from gossip_hvd.methods.plan import GRADIENTS, Stage
@@ -36,10 +37,10 @@ class MeanBatchCodec(Protocol):
     ) -> Any:
         """On the GPU: quantize the mean of a flat tensor and of some nodes' messages, if any."""
 
-    def write(self, encoded: Any, messages: Sequence[Bytes]) -> None:
+    def write(self, encoded: Any, messages: Sequence[Bytes], sides: Sequence[Side]) -> None:
         """Write each chunk's message, from the result of ``encode``."""
 
-    def decode(self, messages: Sequence[Bytes]) -> Any:
+    def decode(self, messages: Sequence[Bytes], sides: Sequence[Side]) -> Any:
         """On the GPU: return the values of one message for each chunk, as a flat tensor."""
 
 
@@ -86,10 +87,11 @@ class DeviceMean(DeviceStage):
             yield from self._fetch_means(states)
         else:
             for batch in _batches(states):
-                codec = self._codec_of(batch)
-                encode = partial(codec.encode, received=(), sides=self._sides(batch))
+                codec, sides = self._codec_of(batch), self._sides(batch)
+                encode = partial(codec.encode, received=(), sides=sides)
                 event = self._read_gradients(batch, encode, source, late=False)
-                yield batch, event.then(partial(codec.write, messages=self._reserve(batch, event)))
+                messages = self._reserve(batch, event)
+                yield batch, event.then(partial(codec.write, messages=messages, sides=sides))
 
     def _fetch_means(self, states: Batch) -> Iterator[tuple[Batch, Event]]:
         spec, by_index = self._spec, {state.key[1]: state for state in states}
@@ -98,13 +100,13 @@ class DeviceMean(DeviceStage):
             batch = [by_index.pop(index) for index in indices]
             terms = [spec.terms.pop(index).received for index in indices]
             received = [[data for _, data in of_node] for of_node in zip(*terms, strict=True)]
-            codec = self._codec_of(batch)
-            encode = partial(codec.encode, kept.take(), received, self._sides(batch))
+            codec, sides = self._codec_of(batch), self._sides(batch)
+            encode = partial(codec.encode, kept.take(), received, sides)
             event = self._device.aside(encode)
             messages = self._reserve(batch, event)
             for state, message in zip(batch, messages, strict=True):
                 state.copy = message
-            yield batch, event.then(partial(codec.write, messages=messages))
+            yield batch, event.then(partial(codec.write, messages=messages, sides=sides))
 
     @property
     def busy(self) -> bool:
@@ -119,8 +121,8 @@ class DeviceMean(DeviceStage):
             spec.terms.update((state.key[1], state) for state in batch)
             return spec.kept_on_device[batch[0].key[1]][1].done()
         if not spec.ignored:
-            means = [state.received[0][1] if state.copy is None else state.copy for state in batch]
-            decode = partial(self._codec_of(batch).decode, means)
+            means = [*map(mean_message, batch)]
+            decode = partial(self._codec_of(batch).decode, means, self._sides(batch))
             self._device.assign(GRADIENTS, [state.format.place for state in batch], decode)
         return True
 
@@ -144,7 +146,7 @@ class DeviceMean(DeviceStage):
         return cast(MeanBatchCodec, quantizer.batch([state.format.size for state in batch]))
 
     def _sides(self, batch: Batch) -> list[Side]:
-        return [Side(self._outbox.key, state.format.place.start) for state in batch]
+        return [side_of(self._spec, state.format, self._outbox.key) for state in batch]
 
 
 def _batches(states: Iterable[ChunkState]) -> Iterator[Batch]:

@@ -9,35 +9,65 @@ An exact message needs no encoding: it is sent from where the gradient lies. If 
 gradient meanwhile, its mean is garbage, and all ranks discard the round (``flights/backward.py``).
 
 A ``FusedCodec`` makes each pass over float32 tensors in one C loop. Other codecs, other dtypes and
-weighted means use arrays of one chunk, with the same results.
+weighted means use arrays of one chunk, with the same results. Empty blocks do not travel
+(``compaction.py``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from typing import cast
 
 import numpy as np
 
 from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, Scattered
-from gossip_hvd.compression.codec import FusedCodec, Side
+from gossip_hvd.compression.codec import CODECS, FusedCodec, Side
+from gossip_hvd.compression.normalized import Normalized
 from gossip_hvd.engine.arithmetic.applying import ChunkApplier
-from gossip_hvd.engine.arithmetic.chunks import ChunkFormat, ChunkState
-from gossip_hvd.engine.arithmetic.coders import Coder
+from gossip_hvd.engine.arithmetic.chunks import ChunkFormat, ChunkMessage, ChunkState
+from gossip_hvd.engine.arithmetic.coders import Coder, Outbox
+from gossip_hvd.engine.arithmetic.compaction import Compaction
+from gossip_hvd.engine.flights.spec import RoundSpec
 from gossip_hvd.engine.weights.values import Values
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.profiling import MIX, in_range
+from gossip_hvd.transport.exchange import Message
 
 
 class GradientCoder(Coder):
     """Makes the messages of both stages: this node's gradients, and then the means."""
+
+    def __init__(self, outbox: Outbox) -> None:
+        super().__init__(outbox)
+        ctx = outbox.spec.ctx
+        self._compaction = Compaction(ctx.compact_sizes, outbox.exchange, ctx.rank, outbox.number)
+
+    def message(self, state: ChunkState, peer: int, tag: int, data: Bytes) -> Message:
+        """See ``Coder``."""
+        if state.format.in_mean:
+            data = self._compaction.to_send(state, peer, data)
+        return super().message(state, peer, tag, data)
+
+    def expected(self, state: ChunkState, peer: int, data: Bytes) -> Message:
+        """See ``Coder``."""
+        if state.format.in_mean:
+            return self._compaction.to_receive(state, peer, data)
+        return super().expected(state, peer, data)
+
+    def completed(self, what: str, message: ChunkMessage) -> bool:
+        """See ``Coder``."""
+        may_be_compact = what != "send" and message.state.format.in_mean
+        return not may_be_compact or self._compaction.received(message)
 
     def put(self, state: ChunkState) -> Bytes:
         """Return the message of a chunk; that of a mean is kept until the chunk is applied."""
         spec, form = self._outbox.spec, state.format
         if spec.ignored:  # No rank will use it, and the gradients may be gone.
             state.copy = np.zeros(form.nbytes, np.uint8)
+            if form.in_mean:  # A peer that does not know this yet must be able to decode it.
+                form.codec.encode(np.zeros(form.size, np.float32), state.copy, self._side(form))
             return state.copy
         own = spec.early_gradients.pop(form.place.index, self._outbox.values)
         if self._outbox.final:
@@ -70,7 +100,8 @@ class GradientCoder(Coder):
             state.copy = message
             return message
         values = {box.node: own.of(GRADIENTS, form.place)}
-        values |= {t.peer: _decoded(terms.format, data) for t, data in terms.received}
+        side = self._side(terms.format)
+        values |= {t.peer: _decoded(terms.format, data, side) for t, data in terms.received}
         if not form.rounded and box.applying and box.values.lies_in_place(GRADIENTS, form.place):
             return self._averaged(terms.format, values, box.values.of(GRADIENTS, form.place))
         spare = values[terms.received[0][0].peer]  # It is in the cache, and needed no longer.
@@ -96,7 +127,7 @@ class GradientCoder(Coder):
         return self._outbox.arena.place(state.key, nbytes)[:nbytes]
 
     def _side(self, form: ChunkFormat) -> Side:
-        return Side(self._outbox.key, form.place.start)
+        return side_of(self._outbox.spec, form, self._outbox.key)
 
 
 class GradientMean(ChunkApplier):
@@ -109,16 +140,41 @@ class GradientMean(ChunkApplier):
         if self._stage is self._spec.plan.stages[0]:
             self._spec.terms[place.index] = chunk
             return
-        message = chunk.received[0][1] if chunk.copy is None else chunk.copy
+        message, side = mean_message(chunk), side_of(self._spec, form)
         if fused := _fused(form, self._values):
             codec, gradients = fused
-            codec.decode_into(message, gradients)
+            codec.decode_into(message, gradients, side)
             return
         is_direct = form.in_mean and form.own == np.float32
         lying = memory.stretch(GRADIENTS, place.start, place.stop) if is_direct else None
-        mean = _decoded(form, message, None if lying is None else lying.view(np.float32))
+        out = None if lying is None else lying.view(np.float32)
+        mean = _decoded(form, message, side._replace(out=out))
         # NumPy copies no array onto itself, as when a mean was received or decoded in place.
         memory.write(GRADIENTS, place.start, place.stop, mean.view(np.uint8))
+
+
+def side_of(spec: RoundSpec, form: ChunkFormat, key: int = 0) -> Side:
+    """Return what the codec of a mean must know of a chunk."""
+    return spec.ctx.rms.side(form.codec, form.place, key)
+
+
+def mean_message(chunk: ChunkState) -> Bytes:
+    """Return the message of a chunk's second stage, which this rank has received or sent."""
+    return chunk.received[0][1] if chunk.copy is None else chunk.copy
+
+
+def update_running_rms(spec: RoundSpec, last_stage: Sequence[ChunkState]) -> None:
+    """Learn from a complete round of a normalized all-reduce; forget at a round of another kind."""
+    rms, plan = spec.ctx.rms, spec.plan
+    codec = CODECS.get(str(plan.stages[1].codec)) if spec.averages_gradients else None
+    if not isinstance(codec, Normalized):
+        rms.forget()
+        return
+    means = (
+        (cast(Normalized, one.format.codec), one.format.place, mean_message(one))
+        for one in last_stage
+    )
+    rms.learn(means, spec.state.seed, plan.number)
 
 
 def _fused(form: ChunkFormat, values: Values) -> tuple[FusedCodec, Scattered] | None:
@@ -130,9 +186,9 @@ def _fused(form: ChunkFormat, values: Values) -> tuple[FusedCodec, Scattered] | 
     return None if gradients is None else (codec, gradients)
 
 
-def _decoded(form: ChunkFormat, message: Bytes, out: Array | None = None) -> Array:
-    """Return the values of a message in the gradients' dtype; a codec may use ``out`` for them."""
+def _decoded(form: ChunkFormat, message: Bytes, side: Side) -> Array:
+    """Return the values of a message in the gradients' dtype."""
     if not form.rounded:
         return message.view(form.own)
     with np.errstate(over="ignore"):  # What overflows does so on all nodes.
-        return form.codec.decode(message, Side(out=out)).astype(form.own, copy=False)
+        return form.codec.decode(message, side).astype(form.own, copy=False)

@@ -422,7 +422,7 @@ class StageRun:
             state.received.append((transfer, self._coders[form.kind].room(state, data)))
             # Applying it needs the note of each node that the values come from.
             state.missing += 1 + (transfer.peer in self._missing_notes)
-            messages.append(ChunkMessage(peer, state.tag, data, state.key[1], state=state))
+            messages.append(self._coders[form.kind].expected(state, peer, data))
         if self._precomputes and not state.fused and (form.rounded or not self._spec.predicted):
             room = memory[len(state.sources) * form.room :] if form.change else memory
             state.room = room[: form.size * form.wide.itemsize].view(form.wide)

@@ -23,6 +23,7 @@ import numpy as np
 from gossip_hvd.buffer.layout import ALIGN, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.arithmetic.chunks import SentSnapshot, narrow_slots
+from gossip_hvd.engine.arithmetic.running_rms import SavedRms
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.factor_exchange import SavedFactor
 from gossip_hvd.engine.flights.backward import interleaves
@@ -83,6 +84,7 @@ class Saved:
         split: what ``Reducer.saved`` returned, as far as it is of use here.
         edits: what ``Edits.saved`` returned; empty if that is not known.
         lr_correction: its factor and measurement; None unless both jobs have that option.
+        rms: the running RMS of a normalized all-reduce; None if there was none.
     """
 
     round: int
@@ -103,6 +105,7 @@ class Saved:
     split: dict[str, Bytes]
     edits: dict[str, Bytes]
     lr_correction: SavedFactor | None
+    rms: SavedRms | None
 
 
 def plain_state(engine: Engine) -> dict[str, Any]:
@@ -130,6 +133,7 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         **({"split": engine.rounds.vectors.saved()} if engine.rounds.vectors else {}),
         **({"edits": engine.edits.saved()} if engine.edits else {}),
         **({"lr_correction": engine.lr_correction.saved().plain()} if engine.lr_correction else {}),
+        **({"rms": rms._asdict()} if (rms := ctx.rms.saved()) else {}),
         "state": asdict(engine.state),
         "mass": engine.method.mass(engine.state, engine.number),
         "begun": engine.scheduler.begun,
@@ -186,6 +190,7 @@ def set_state(engine: Engine, saved: Saved) -> None:
     if saved.snapshot is not None:
         engine.rounds.resend_snapshot(saved.snapshot, saved.ahead)
     engine.rounds.restore_vectors(saved.split)
+    engine.ctx.rms.restore(saved.rms)
     if engine.lr_correction:
         engine.lr_correction.restore(saved.lr_correction)
 
@@ -290,6 +295,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
         SavedFactor.read(take(plain, "lr_correction", Mapping), is_own=own)
         if engine.lr_correction and "lr_correction" in plain
         else None,
+        _rms(plain, ctx.rms.size),
     )
 
 
@@ -392,6 +398,20 @@ def _split(plain: Mapping[str, Any], engine: Engine, *, own: bool) -> dict[str, 
     names = ["axes", "common", "sent", "stepped"] if own else ["common"]
     sizes = {n: mine[n].nbytes for n in names} | ({"replaced": 1} if "replaced" in theirs else {})
     return {n: as_bytes(theirs.get(n), size, f"split[{n!r}]") for n, size in sizes.items()}
+
+
+def _rms(plain: Mapping[str, Any], size: int) -> SavedRms | None:
+    """The entry ``rms``, of a model with so many values; only a normalized all-reduce saves it."""
+    if "rms" not in plain:
+        return None
+    entry = take(plain, "rms", Mapping)
+    spans, rounds = take(entry, "spans", list), take(entry, "rounds", int)
+    for span in spans:
+        is_pair = isinstance(span, list) and [*map(type, span)] == [int, int]
+        if not (is_pair and 0 <= span[0] <= span[1] <= size):
+            raise CheckpointError("the saved rms['spans'] are not ranges of this model.")
+    nbytes = 2 * sum(stop - start for start, stop in spans)
+    return SavedRms(rounds, spans, as_bytes(entry.get("squares"), nbytes, "rms['squares']"))
 
 
 def _edits(plain: Mapping[str, Any], engine: Engine) -> dict[str, Bytes]:

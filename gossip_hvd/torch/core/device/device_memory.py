@@ -32,7 +32,9 @@ from gossip_hvd.buffer.device import (
 from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of, name_of
+from gossip_hvd.compression.five_levels import FiveLevels
 from gossip_hvd.compression.modulo import Modulo
+from gossip_hvd.compression.normalized import Normalized
 from gossip_hvd.compression.scaled import Scaled
 from gossip_hvd.compression.sparse import TopK
 from gossip_hvd.engine.arithmetic.device_stage import runs_on_device
@@ -41,6 +43,7 @@ from gossip_hvd.methods import Method
 from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.device import cuda, scaled
 from gossip_hvd.torch.core.device.cuda import Streams
+from gossip_hvd.torch.core.device.five_levels import FiveLevelsQuantizer
 from gossip_hvd.torch.core.device.host_fallback import HostFallback
 from gossip_hvd.torch.core.device.modulo import Quantizer
 from gossip_hvd.torch.core.device.modulo_check import checked_quantizer, difference_on_sample
@@ -225,8 +228,10 @@ class DeviceMemory(TorchMemory, Device):
             make = partial(Quantizer, codec, dtype, upload, _weakly(self.pinned))
             about = f"{dtype} weights to {codec.bits} bits"
             return checked_quantizer(make, difference_on_sample, about, self.aside)
-        if isinstance(codec, Scaled) and dtype in scaled.DTYPES:
-            make_scaled = partial(ScaledQuantizer, codec, dtype, upload)
+        inner = codec.inner if isinstance(codec, Normalized) else codec
+        if isinstance(inner, Scaled | FiveLevels) and dtype in scaled.DTYPES:
+            kind = ScaledQuantizer if isinstance(inner, Scaled) else FiveLevelsQuantizer
+            make_scaled = partial(kind, codec, dtype, upload)
             about = f"{dtype} gradients to {codec.bits} bits"
             return checked_quantizer(make_scaled, scaled.first_difference, about, self.aside)
         return None
