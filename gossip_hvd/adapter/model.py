@@ -315,16 +315,13 @@ class Model:
     def vote_on_gradients(
         self, number: int, find_flags: Callable[[], Array], *, has_read: bool
     ) -> Array | None:
-        """Return the result of ``FiniteVote.run``; None also if the nodes change meanwhile."""
-        engine, found = self.engine, list[Array | None]([None])
-
-        def vote() -> Steps:
-            found.append((yield from engine.finite_vote.run(number, find_flags, has_read=has_read)))
-
-        if engine.finite_vote.is_due(number):
-            steps = engine.membership.guard(vote(), rest=lambda: iter(()))
-            self.driver.run(engine, steps, self.session.world.rank)
-        return found[-1]
+        """Return what ``FiniteVote.run`` has found; None if this step has no vote."""
+        vote = self.engine.finite_vote
+        if not vote.is_due(number):
+            return None
+        steps = vote.run(number, find_flags, has_read=has_read)
+        self.driver.run(self.engine, steps, self.session.world.rank)
+        return vote.found
 
     def before_step(self, *, closure: bool = False) -> None:
         """The optimizer is about to step: rounds since its last step change the weights now.

@@ -10,14 +10,14 @@ and seldom after that.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.vote import Agreement
-from gossip_hvd.failures.waits import Subject
 from gossip_hvd.transport.exchange import tag_of
 
 PURPOSE = "say whether their gradients are finite"
@@ -40,10 +40,12 @@ class FiniteVote:
 
     Attributes:
         is_on: whether the job votes in every step of gossip; equal on all ranks.
+        found: the flags that any rank has set in the last vote; None if nodes changed meanwhile.
     """
 
     def __init__(self, rounds: RoundRunner) -> None:
         self._rounds = rounds
+        self.found: Array | None = None
         self.restart()
 
     def restart(self) -> None:
@@ -62,26 +64,28 @@ class FiniteVote:
             return False
         return self.is_on or self._votes_due > 0 or number % PERIOD == 0
 
-    def run(
-        self, number: int, find_flags: Callable[[], Array], *, has_read: bool
-    ) -> Generator[Subject, None, Array]:
-        """Return which flags any rank has set; all ranks must call, if the vote ``is_due``.
+    def run(self, number: int, find_flags: Callable[[], Array], *, has_read: bool) -> Steps:
+        """Set ``found``; all ranks must call, if the vote ``is_due``.
 
         Args:
             number: of the round that follows these gradients.
             find_flags: returns what is not finite in this rank's gradients, as booleans.
             has_read: whether this rank's script has ever read its gradients before a step.
         """
-        flags = find_flags()
+        self.found = None
+        steps = self._vote(number, find_flags(), has_read=has_read)
+        return self._rounds.membership.guard(steps, rest=lambda: iter(()))
+
+    def _vote(self, number: int, flags: Array, *, has_read: bool) -> Steps:
         votes = np.append(flags, has_read)
         for subject in self._any_rank(number, votes):
             self._rounds.poll()  # A peer may need a delayed round before it gets here.
             yield subject
         self.is_on |= bool(votes[-1])
         self._votes_due = max(0, self._votes_due - 1)
-        return votes[:-1].reshape(flags.shape)
+        self.found = votes[:-1].reshape(flags.shape)
 
-    def _any_rank(self, number: int, votes: Array) -> Generator[Subject, None, None]:
+    def _any_rank(self, number: int, votes: Array) -> Steps:
         ctx, tag = self._rounds.ctx, tag_of("vote", number, 1, CHUNK)
         ranks = sorted(rank for node in ctx.nodes for rank in node)
         others = [rank for rank in ranks if rank != ctx.rank]

@@ -318,6 +318,17 @@ def test_a_restore_and_a_new_optimizer_merge_what_gossip_has_left_apart(me: Rank
         assert script.is_equal_everywhere
 
 
+@needs_scaler
+@on_ranks([Job(2)])
+def test_the_merge_also_gives_all_ranks_the_largest_loss_scale(me: Rank) -> None:
+    with scripted({2: "gossip", 5: "allreduce"}):
+        script = UsesGradScaler(me)
+        script.train(4)
+        script.scaler.update(64.0 * (1 + me.rank))
+        script.train(1)
+    assert me.gather(script.scaler.get_scale()) == [128, 128]
+
+
 @on_ranks([Job(2)])
 def test_replicas_that_part_for_an_unknown_reason_are_merged_with_a_warning(me: Rank) -> None:
     without_checks = mock.patch.dict(os.environ, GOSSIP_HVD_CHECKS="off")
