@@ -13,7 +13,7 @@ from tolerant_job import TolerantJob
 from gossip_hvd.buffer.sampling import spread
 from gossip_hvd.methods import Crossover
 
-STEPS = 8
+STEPS = 10
 
 
 class VotingJob(TolerantJob):
@@ -44,6 +44,5 @@ def test_only_the_steps_up_to_the_new_view_may_lack_their_vote(timing):
             if all(found.get(r) is not None and found[r][[*job.alive]].all() for r in job.alive)
         ]
         start = job.engines[1].scheduler.start
-        assert start <= 5
-        assert {1, 2, *range(start + 1, STEPS)} <= {*complete}
+        assert {*range(1, STEPS)} - {*complete} <= {start - 2, start - 1, start}
         assert set(np.flatnonzero(job.results[STEPS - 1][1])) == job.alive
