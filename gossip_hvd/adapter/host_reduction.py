@@ -9,6 +9,11 @@ node average as usual, and the round is this library's exact all-reduce.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.job.context import Session
 from gossip_hvd.job.host_span import HostSpan
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.host_allreduce import HostAllReduce
@@ -16,6 +21,35 @@ from gossip_hvd.tuning.config import HostLibrary
 
 MOST_REFUSALS = 3
 """After so many failed attempts in a row to span all ranks, the library is no longer offered."""
+
+
+class Devices(NamedTuple):
+    """Where the parameters of a model are on one rank.
+
+    Attributes:
+        kinds: of its devices, such as ``"cpu"``.
+        spread: for each parameter, the position of its device; empty if there is only one.
+        gpus: the names of those that NCCL would use, equal in all processes that use one.
+    """
+
+    kinds: list[str]
+    spread: list[int]
+    gpus: list[str]
+
+    @classmethod
+    def of(cls, places: Sequence[tuple[str, int | None]], gpus: list[str]) -> Devices:
+        """Make it from the kind and the index of each parameter's device."""
+        known = [*dict.fromkeys(places)]
+        spread = [*map(known.index, places)] if len(known) > 1 else []
+        return cls([kind for kind, _ in known], spread, gpus)
+
+    def fit_all_ranks(self, current: Session) -> bool:
+        """Return whether all ranks are alike, and no two nodes share a GPU; all must call."""
+        every = [Devices(*one) for one in gather_values(current.world, self, "the ranks' devices")]
+        are_alike = all((one.kinds, one.spread) == (self.kinds, self.spread) for one in every)
+        nodes = current.cluster.nodes
+        of_nodes = [{gpu for rank in node for gpu in every[rank].gpus} for node in nodes]
+        return are_alike and len(set().union(*of_nodes)) == sum(map(len, of_nodes))
 
 
 class HostReduction:
@@ -37,6 +71,13 @@ class HostReduction:
         """Say whether the library can average this model's gradients; equal on all ranks."""
         self.span = span
         self._library = HostLibrary(span.name, offers_fp16) if span and serves else None
+        if span is not None:  # Older models that still train will ask for the span again.
+            self._is_used_by_others(span)
+
+    @property
+    def offers_fp16(self) -> bool:
+        """Whether fp16 would send fewer bytes than the script's own arguments do."""
+        return self._library is not None and self._library.offers_fp16
 
     def library(self) -> HostLibrary | None:
         """Return the library that the tuner may choose; see ``GossipSupport``."""

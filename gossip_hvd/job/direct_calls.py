@@ -9,7 +9,7 @@ node has a process set of its own. Whoever passes it, as this library does, runs
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from types import FrameType
 from typing import Any
@@ -22,15 +22,26 @@ BETWEEN = ("torch", "tensorflow", "keras", "tf_keras", "contextlib", "gossip_hvd
 """Packages whose frames may lie between those of Horovod and of the program."""
 
 
-def node_set_of(hvd: Any, ranks: range | None = None) -> Any:
+def node_set_of(hvd: Any, ranks: Sequence[int] = (), number: int = 0) -> Any:
     """Horovod's set of all its ranks, as an object that says that just these are meant.
 
-    They are the node's, unless they are given. A restart of Horovod may give it another number.
+    They are the node's, unless other ranks or the number of another set are given.
     """
 
     class NodeSet(hvd.ProcessSet):  # type: ignore[misc]
+        on_use: Callable[[], None] = staticmethod(lambda: None)  # hears who asks for its number
+
+        @property
+        def process_set_id(self) -> int:
+            self.on_use()
+            return self._number
+
+        @process_set_id.setter
+        def process_set_id(self, number: int) -> None:
+            self._number = number
+
         def __eq__(self, other: object) -> bool:  # Adasum asks for the global set.
-            return other is self or (other is hvd.global_process_set and not self.process_set_id)
+            return other is self or (other is hvd.global_process_set and not self._number)
 
         def __hash__(self) -> int:
             return hash(hvd.global_process_set)
@@ -39,7 +50,7 @@ def node_set_of(hvd: Any, ranks: range | None = None) -> Any:
             return len(self.ranks)
 
     made = NodeSet(ranks or range(hvd.size()))
-    made.process_set_id = 0
+    made.process_set_id = number
     return made
 
 

@@ -53,13 +53,7 @@ def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any)
         session.shard_set = launcher.shard_set_in(sets) or alone
     session.frameworks[framework] = hvd
     if session.may_use_host:
-        size = session.world.size
-        all_ranks = node_set_of(hvd, range(size))
-        session.host_spans[framework] = (
-            HostSpan("Horovod", all_ranks, size)
-            if everywhere
-            else RestartedHorovod(hvd, all_ranks, size, session.world, launcher.restart)
-        )
+        session.host_spans[framework] = launcher.span()
     if partial:
         watch_direct_calls(session, framework, hvd)
 
@@ -110,7 +104,20 @@ class _Launcher:
             )
         return sets
 
-    def restart(self, everywhere: bool) -> None:
+    def span(self) -> HostSpan:
+        """Return what lets this Horovod reach all ranks."""
+        session, hvd = self._session, self._hvd
+        size, node = session.world.size, session.node_ranks
+        all_ranks = node_set_of(hvd, range(size))
+        if session.scope == "world":
+            return HostSpan("Horovod", all_ranks, size)
+        span = RestartedHorovod(hvd, all_ranks, size, session.world, self._restart)
+        if len(node) > 1:  # Horovod numbers sets in the order in which it is given them.
+            number = 1 + _shared_nodes(session).index(node)
+            span.node_sets = [node_set_of(hvd), node_set_of(hvd, node, number)]
+        return span
+
+    def _restart(self, everywhere: bool) -> None:
         """Start it again in scope ``"node"``; the session's process sets keep their meaning."""
         session, hvd = self._session, self._hvd
         # The framework's own ``shutdown`` and ``init`` would drop the results of operations.
@@ -157,6 +164,11 @@ def counterparts(session: Session) -> list[Ranks]:
     return [ranks for nodes in every for ranks in nodes if len(ranks) > 1]
 
 
+def _shared_nodes(session: Session) -> list[Ranks]:
+    """The nodes that need a process set in the world's Horovod."""
+    return [ranks for ranks in session.cluster.nodes if 1 < len(ranks) < session.world.size]
+
+
 def _process_sets(
     session: Session, hvd: Any, wanted: Any, alike: list[Ranks]
 ) -> tuple[dict[Ranks, Any], list[Any]]:
@@ -166,7 +178,7 @@ def _process_sets(
         wanted = None
     # Horovod refuses a second set of the same ranks, so a node's set may be one of the user's.
     given = {tuple(s.ranks): s for s in wanted or () if s.ranks}
-    shared = [ranks for ranks in session.cluster.nodes if 1 < len(ranks) < session.world.size]
+    shared = _shared_nodes(session)
     nodes = {ranks: given.get(ranks) or hvd.ProcessSet(list(ranks)) for ranks in shared + alike}
     return nodes, [s for s in wanted or () if tuple(s.ranks or ()) not in nodes]
 

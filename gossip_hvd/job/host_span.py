@@ -7,7 +7,9 @@ process set for each node, so other models and the script's own operations on a 
 
 from __future__ import annotations
 
+import gc
 import time
+import weakref
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -28,6 +30,8 @@ class HostSpan:
         size: of the job.
 
     Attributes:
+        node_sets: the node's process set under each number that it may have; none if it has one
+            number at all times, or the node has one rank.
         users: the models whose gradients it may average over all ranks; equal on all ranks.
         reducing: those of them whose reduction has begun on this rank, and has not ended.
         uses: how often each has become a user, or has begun a reduction on this rank.
@@ -35,6 +39,7 @@ class HostSpan:
 
     def __init__(self, name: str, all_ranks: Any, size: int) -> None:
         self.name, self.all_ranks, self._size = name, all_ranks, size
+        self.node_sets: list[Any] = []
         self.users: set[str] = set()
         self.reducing: set[str] = set()
         self.uses: Counter[str] = Counter()
@@ -76,6 +81,7 @@ class RestartedHorovod(HostSpan):
     Attributes:
         is_wide: whether it spans all ranks now.
         is_pinned: whether code on this rank relies on Horovod's global set being the node.
+        graphs: those of TensorFlow that name the node's set by its present number.
     """
 
     def __init__(
@@ -84,6 +90,7 @@ class RestartedHorovod(HostSpan):
         super().__init__("Horovod", all_ranks, size)
         self._hvd, self._world, self._restart = hvd, world, restart
         self.is_wide = self.is_pinned = False
+        self.graphs: weakref.WeakSet[Any] = weakref.WeakSet()
 
     def widen(self, user: str) -> None:
         """See ``HostSpan.widen``."""
@@ -97,13 +104,18 @@ class RestartedHorovod(HostSpan):
 
     def _restart_unless(self, objects: bool) -> bool:
         """Change the span, unless any rank objects or has pending operations; return whether."""
-        objects = objects or not self._becomes_idle()
+        objects = objects or self._has_graphs() or not self._becomes_idle()
         # This is also a barrier: the first rank that stops Horovod stops it for all.
         if any(gather_values(self._world, objects, "the restart of Horovod")):
             return False
         self._restart(not self.is_wide)
         self.is_wide = not self.is_wide
         return True
+
+    def _has_graphs(self) -> bool:
+        if self.graphs:
+            gc.collect()  # A model that the program has dropped is part of a cycle.
+        return bool(self.graphs)
 
     def _becomes_idle(self) -> bool:
         """Wait briefly for PyTorch's asynchronous operations; complete ones survive a restart."""

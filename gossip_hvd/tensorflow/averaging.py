@@ -1,8 +1,13 @@
-"""Gradients averaged over the ranks of a node by Horovod: dense and sparse ones, of any dtype."""
+"""Gradients averaged over the ranks of a node by Horovod: dense and sparse ones, of any dtype.
+
+While ``method="auto"`` uses Horovod's all-reduce, they are averaged over all ranks instead.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -11,6 +16,8 @@ import numpy as np
 import tensorflow as tf
 
 from gossip_hvd.adapter.variables.framework import NodeAverage
+from gossip_hvd.adapter.variables.host_routes import HostRoutes, routed
+from gossip_hvd.buffer.layout import bucket_bytes, bucket_starts
 from gossip_hvd.tensorflow.operations.dispatch import count_in, gathered, reducible
 
 REDUCIBLE = (tf.float16, tf.float32, tf.float64)
@@ -26,6 +33,56 @@ def average_gradients(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
     """
     if how.sparse_as_dense:
         gradients = [tf.convert_to_tensor(g) for g in gradients]
+    if how.routes is None or tf.executing_eagerly():
+        return _average(gradients, routed(how))
+    return _average_by_route(gradients, how, how.routes)
+
+
+def _average_by_route(gradients: Sequence[Any], how: NodeAverage, routes: HostRoutes) -> list[Any]:
+    """Trace all routes, of which each run takes one; no bundle waits for another's gradients."""
+
+    def choose() -> tuple[np.int32, np.float64]:
+        return np.int32(routes.choose(how)), np.float64(how.current_weight())
+
+    with tf.device("/cpu:0"):
+        chosen = tf.numpy_function(choose, [], [tf.int32, tf.float64])
+    route, weight = (tf.ensure_shape(one, []) for one in chosen)
+    branches = [(one, None) for one in routes.over_all_ranks(how)]
+    for one in routes.inside_node(how):
+        weighed_here = replace(one, weight=1.0, changing=None)
+        branches.append((weighed_here, weight) if how.changing else (one, None))
+
+    def average(bundle: list[int], one: NodeAverage, factor: Any) -> list[Any]:
+        some = [gradients[i] if factor is None else scaled(gradients[i], factor) for i in bundle]
+        names, groups = tuple(how.names[i] for i in bundle), int(bool(how.groups))
+        return _average(some, replace(one, names=names, groups=groups))
+
+    result, before = list(gradients), list[Any]()
+    for bundle in _bundles(gradients, how):
+        with tf.control_dependencies(before):
+            averaged = tf.switch_case(route, [partial(average, bundle, *one) for one in branches])
+        before = tf.nest.flatten(averaged, expand_composites=True) if how.in_order else []
+        for i, gradient in zip(bundle, averaged, strict=True):
+            result[i] = gradient
+    return result
+
+
+def _bundles(gradients: Sequence[Any], how: NodeAverage) -> list[list[int]]:
+    """The positions that share a condition: the user's groups, or else small neighbours.
+
+    A condition for every gradient would take seconds to trace. Sparse gradients are by themselves.
+    """
+    dense = [i for i, g in enumerate(gradients) if not isinstance(g, tf.IndexedSlices)]
+    sparse = [[i] for i in sorted(set(range(len(gradients))) - set(dense))]
+    if how.groups:
+        return [*sparse, *_groups(dense, how.groups)]
+    sizes = [(gradients[i].shape.num_elements() or 0) * gradients[i].dtype.size for i in dense]
+    starts = bucket_starts(((size, None) for size in sizes), bucket_bytes(sum(sizes)))
+    return [*sparse, *(dense[a:b] for a, b in pairwise([*starts, len(dense)]))]
+
+
+def _average(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
+    """Gradients weighed, and averaged over ``how.process_set``."""
     if how.weight != 1.0 or how.changing:
         weight = _weight(how)
         gradients = [scaled(gradient, weight) for gradient in gradients]

@@ -14,6 +14,7 @@ import tensorflow as tf
 from gossip_hvd.adapter.start import start_session
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import ranks, session
+from gossip_hvd.tensorflow.host_library import watch_graphs_of_the_node
 from gossip_hvd.tensorflow.operations.dispatch import as_tensor
 from gossip_hvd.tensorflow.threads import provide_threads_for_overlap
 from gossip_hvd.topology.sites import Sites
@@ -69,6 +70,7 @@ def init(
         sites=sites,
         on_node_loss=on_node_loss,
     )
+    watch_graphs_of_the_node()
     if keras.backend.backend() == "tensorflow":
         # The Keras adapter imports this module.
         from gossip_hvd.tensorflow.keras.watching import watch

@@ -9,8 +9,16 @@ import horovod.tensorflow as horovod
 import tensorflow as tf
 
 from gossip_hvd.adapter.checks.checks import Checks
+from gossip_hvd.adapter.host_reduction import Devices
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.variables.framework import ABSENT, DENSE, SPARSE, Action, NodeAverage
+from gossip_hvd.adapter.variables.framework import (
+    ABSENT,
+    DENSE,
+    SPARSE,
+    Action,
+    NodeAverage,
+    TimedAverage,
+)
 from gossip_hvd.adapter.variables.overlap import BucketSource
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Memory
@@ -21,6 +29,7 @@ from gossip_hvd.tensorflow.host_calls import (
     refuse_strategy_and_xla,
     run_on_host,
 )
+from gossip_hvd.tensorflow.host_library import devices_of, timed_average
 from gossip_hvd.tensorflow.overlap import GraphOverlap
 from gossip_hvd.tensorflow.variable_memory import TensorFlowMemory, field_of, native
 
@@ -86,6 +95,14 @@ class TensorFlow:
         refuse_strategy_and_xla()
         return average_gradients(gradients, how)
 
+    def timed_average(self) -> TimedAverage:
+        """The function that times averages, in a graph by its own timestamps."""
+        return timed_average
+
+    def devices(self, variables: Sequence[Any]) -> Devices:
+        """Where these variables are."""
+        return devices_of(variables)
+
     def average_number(self, number: Any, how: NodeAverage) -> Any:
         """One number averaged over the node."""
         return average_number(number, how)
@@ -109,12 +126,13 @@ class TensorFlow:
 
     def run_if(
         self,
-        is_due: Callable[[], bool],
+        is_due: Callable[..., bool],
         trace: Callable[[], dict[int, Any]],
         otherwise: Mapping[int, Any],
+        numbers: Sequence[Any] = (),
     ) -> dict[int, Any]:
         """Return the tensors of ``trace``, or others; ``is_due`` decides anew in every step."""
-        return branch_on_host(is_due, trace, otherwise)
+        return branch_on_host(is_due, trace, otherwise, numbers)
 
     def call_if(self, is_due: Callable[[], bool], action: Action, variables: Sequence[Any]) -> None:
         """Call a function that reads and assigns these variables, in the steps when it is due."""

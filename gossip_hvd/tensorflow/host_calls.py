@@ -99,12 +99,15 @@ def call_with_variables(action: Callable[[], None], variables: Sequence[Any]) ->
 
 
 def branch_on_host(
-    is_due: Callable[[], bool], trace: Callable[[], dict[int, Any]], otherwise: Mapping[int, Any]
+    is_due: Callable[..., bool],
+    trace: Callable[[], dict[int, Any]],
+    otherwise: Mapping[int, Any],
+    numbers: Sequence[Any] = (),
 ) -> dict[int, Any]:
-    """Return the tensors of ``trace``, or others; a graph asks ``is_due`` in every run."""
+    """Return the tensors of ``trace``, or others; each run of a graph asks ``is_due(*numbers)``."""
     if tf.executing_eagerly():
-        return trace() if is_due() else dict(otherwise)
-    (answer,) = _call(lambda: np.bool_(is_due()), [], [tf.bool])
+        return trace() if is_due(*map(float, numbers)) else dict(otherwise)
+    (answer,) = _call(lambda *values: np.bool_(is_due(*map(float, values))), numbers, [tf.bool])
     # A condition needs a result even if ``trace`` has none.
     results, _ = tf.cond(
         tf.ensure_shape(answer, ()), lambda: (trace(), answer), lambda: (dict(otherwise), answer)

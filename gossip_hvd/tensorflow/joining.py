@@ -62,7 +62,7 @@ def announce(
     computed = [getattr(g, "values", g) for g in gradients if g is not None]
     matrices = [g for g in computed if (g.shape.rank or 0) > 1]
     values, before = [], []
-    if training.overlap:  # The buckets leave after the announcement.
+    if training.overlap or training.how.routes:  # Gradients leave after the announcement.
         before = import_module("gossip_hvd.tensorflow.graphs").start_of_backward(
             matrices or computed
         )

@@ -7,13 +7,19 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from gossip_hvd.adapter.checks.checks import Checks
+from gossip_hvd.adapter.host_reduction import Devices
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.variables.host_routes import HostRoutes
 from gossip_hvd.adapter.variables.overlap import BucketSource, UpdateRule
 from gossip_hvd.buffer.layout import Field
 from gossip_hvd.buffer.memory import Memory
 
 Action = Callable[..., None]
 """A function that runs between two parts of a training step; it is given some tensors' values."""
+
+TimedAverage = Callable[[Sequence[Any], Callable[[], list[Any]]], tuple[list[Any], Any]]
+"""Is given gradients and a function that averages them. Returns its result, and the seconds for
+which that came after the gradients: a number or a tensor, which is NaN while it is not known."""
 
 
 @dataclass(frozen=True)
@@ -35,6 +41,7 @@ class NodeAverage:
         names: the rest of the operations' names, one for each gradient; equal on all ranks.
         in_order: whether a graph averages one gradient after the other. This is needed if ranks
             have different gradients: TensorFlow merges equal operations, such as two sums of zeros.
+        routes: choose in every step whether Horovod averages over all ranks; None if it never does.
     """
 
     compression: Any
@@ -49,6 +56,7 @@ class NodeAverage:
     prefix: str = field(default="", compare=False)
     names: tuple[str, ...] = field(default=(), compare=False)
     in_order: bool = field(default=False, compare=False)
+    routes: HostRoutes | None = field(default=None, compare=False, repr=False)
 
     def current_weight(self) -> float:
         """Return the factor for this rank's own gradients in the step that runs now."""
@@ -115,6 +123,12 @@ class Framework(Protocol):
     def average(self, gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
         """The gradients averaged over the node."""
 
+    def timed_average(self) -> TimedAverage:
+        """Make the function that times the averages of one model."""
+
+    def devices(self, variables: Sequence[Any]) -> Devices:
+        """Where these variables are."""
+
     def average_number(self, number: Any, how: NodeAverage) -> Any:
         """One number averaged over the node."""
 
@@ -133,11 +147,12 @@ class Framework(Protocol):
 
     def run_if(
         self,
-        is_due: Callable[[], bool],
+        is_due: Callable[..., bool],
         trace: Callable[[], dict[int, Any]],
         otherwise: Mapping[int, Any],
+        numbers: Sequence[Any] = (),
     ) -> dict[int, Any]:
-        """Return the tensors of ``trace``, or others; ``is_due`` decides anew in every step."""
+        """Return the tensors of ``trace``, or others; ``is_due(*numbers)`` decides in each step."""
 
     def call_if(self, is_due: Callable[[], bool], action: Action, variables: Sequence[Any]) -> None:
         """Call a function that reads and assigns these variables, in the steps when it is due."""

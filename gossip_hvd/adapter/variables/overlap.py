@@ -103,7 +103,12 @@ class BucketSource:
     @property
     def is_active(self) -> bool:
         """Whether the next round exchanges what the buckets hold."""
-        return self.slot in self._model.present_method.writes
+        return self.slot in self._model.present_method.writes and not self.is_left_to_host
+
+    @property
+    def is_left_to_host(self) -> bool:
+        """Whether Horovod averages the next gradients over all ranks, so that none is sent."""
+        return self._model.uses_host
 
     def begin(self) -> None:
         """Begin a backward pass; the last one may have raised, or have had no step."""

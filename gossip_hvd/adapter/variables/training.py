@@ -7,6 +7,7 @@ have in common is here; what differs is in a ``Framework``.
 
 from __future__ import annotations
 
+import math
 import re
 import time
 import weakref
@@ -35,9 +36,11 @@ from gossip_hvd.adapter.variables.framework import (
     Framework,
     NodeAverage,
 )
+from gossip_hvd.adapter.variables.host_routes import HostRoutes
 from gossip_hvd.adapter.variables.overlap import UpdateRule, can_overlap
 from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
+from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.agreement import require_agreement
@@ -135,20 +138,9 @@ class VariablesTraining:
         self.framework, self._segments, self.owner = framework, segments, owner
         self.seconds = 0.0
         self.optimizer: Callable[[], Any] = lambda: None
-        process_set = current.process_sets[framework.name]
-        if self.model.delegated:
-            process_set = framework.hvd.global_process_set if current.world.size > 1 else None
-        summed = how.op == framework.hvd.Sum
-        scale = partial(self.model.gradient_scale, summed=summed)
-        # Ranks notice a loss at different steps; before the node's average that parts no weights.
-        changes = self.model.scale_changes(summed=summed)
-        self.how = replace(
-            how,
-            factor=how.factor * (1.0 if changes else scale()),
-            changing=scale if changes else None,
-            process_set=process_set,
-            prefix=self.model.key.replace(".", "_"),
-        )
+        self._given, self._compresses = how, given.compression != "none"
+        self._timed = framework.timed_average()
+        self.how = self._completed(how)
         self._places: dict[object, int] = {}
         self._variables: list[Any] = []
         self.copies: list[Any] = []
@@ -163,6 +155,36 @@ class VariablesTraining:
         self._traced: dict[tuple[int, ...], list[int]] = {}
         self._memory: Memory | None = None
         self._others: weakref.WeakSet[VariablesTraining] = weakref.WeakSet()  # of these variables
+
+    def _completed(self, how: NodeAverage) -> NodeAverage:
+        """Return the user's arguments with this model's ranks, factor and names."""
+        model, hvd, current = self.model, self.framework.hvd, self.model.session
+        process_set = current.process_sets[self.framework.name]
+        if model.delegated:
+            process_set = hvd.global_process_set if current.world.size > 1 else None
+        summed = how.op == hvd.Sum
+        scale = partial(model.gradient_scale, summed=summed)
+        # Ranks notice a loss at different steps; before the node's average that parts no weights.
+        changes = model.scale_changes(summed=summed)
+        span = model.host.span if model.host.library() else None
+        return replace(
+            how,
+            factor=how.factor * (1.0 if changes else scale()),
+            changing=scale if changes else None,
+            process_set=process_set,
+            prefix=model.key.replace(".", "_"),
+            routes=HostRoutes(model, span, hvd.Compression.fp16) if span else None,
+        )
+
+    def _connect_host(self, layout: Layout, variables: Sequence[Any]) -> None:
+        """Tell the model whether Horovod can average these variables' gradients over all ranks."""
+        model, current = self.model, self.model.session
+        span = current.host_spans.get(self.framework.name)
+        is_wanted = span is not None and model.options.is_auto_method
+        serves = is_wanted and self.framework.devices(variables).fit_all_ranks(current)
+        is_wide = any(one.itemsize > 2 for one in layout.fields)
+        model.host.connect(span, serves=serves, offers_fp16=is_wide and not self._compresses)
+        self.how = self._completed(self._given)
 
     @property
     def begun(self) -> bool:
@@ -287,6 +309,8 @@ class VariablesTraining:
         for slot in self.model.slots:
             found = (history or {}).get(slot, {})
             tensors.setdefault(slot, [found.get(self.framework.key(v)) for v in ordered])
+        if not self.begun:
+            self._connect_host(layout, ordered)
         self._memory = self.framework.memory(layout, tensors)
         self._layout, self._finders = layout, (finder, earlier)
         self.named = dict(list(by_name.items())[: len(named)])
@@ -338,12 +362,15 @@ class VariablesTraining:
         own = {places[i]: gradients[i] for i in order}
         if self.overlap:
             trained = dict(zip(places, variables, strict=True))
-            reduced = self.overlap.average(own, trained, how, self._update_rule())
+            reduce = partial(self.overlap.average, own, trained, how, self._update_rule())
         else:
-            reduced = self.framework.average(list(own.values()), how)
+            reduce = partial(self.framework.average, list(own.values()), how)
+        reduced, waited = (
+            self._timed([*own.values()], reduce) if how.routes else (reduce(), math.nan)
+        )
         averaged = dict(zip(own, reduced, strict=True))
         if self._changes_method:
-            averaged = self._all_reduce_if_chosen(averaged)
+            averaged = self._all_reduce_if_chosen(averaged, waited)
         elif self._acts_before:
             slots = self._used if self.model.method.hooks else (GRADIENTS,)
             given = averaged if GRADIENTS in self._used else {}
@@ -430,15 +457,24 @@ class VariablesTraining:
 
     # With method="auto" a graph has both kinds of round, and each step takes one of them ---------
 
-    def _all_reduce_if_chosen(self, gradients: Mapping[int, Any]) -> dict[int, Any]:
+    def _all_reduce_if_chosen(self, gradients: Mapping[int, Any], waited: Any) -> dict[int, Any]:
         of_kind = self.framework.of_kind
         dense = {i: of_kind(DENSE, one, self._variables[i]) for i, one in gradients.items()}
         all_reduce = partial(self._run, (GRADIENTS,), self._all_reduce, (), dense)
-        return self.framework.run_if(self._decide_on_all_reduce, all_reduce, dense)
+        return self.framework.run_if(self._needs_gradients, all_reduce, dense, [waited])
 
-    def _decide_on_all_reduce(self) -> bool:
-        self._has_all_reduced = self.model.present_method.needs.replicated
-        return self._has_all_reduced
+    def _needs_gradients(self, waited: float) -> bool:
+        """Return whether this library all-reduces them; if Horovod has, run the empty round now."""
+        model = self.model
+        self._has_all_reduced = model.present_method.needs.replicated
+        if model.host.current is None:
+            return self._has_all_reduced
+        if not math.isnan(waited):
+            model.engine.tuner.timer.waited_for_host(max(0.0, waited))
+        if self.overlap:
+            self.overlap.source.is_following = False
+        self._all_reduce()
+        return False
 
     def _all_reduce(self) -> None:
         self._before_step()

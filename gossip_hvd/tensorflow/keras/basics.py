@@ -66,6 +66,8 @@ def init(
         packages=("keras",),
         facts=_settings(),
     )
+    if backend.name == "tensorflow":
+        import_module("gossip_hvd.tensorflow.host_library").watch_graphs_of_the_node()
     watch()
 
 

@@ -42,7 +42,7 @@ def averaged(
     own = [framework.of_kind(kinds[i], gradients[i], variables[i]) for i in places]
     names = tuple(f"computed_{i}" for i in places)
     node = None if everywhere else how.process_set
-    unscaled = replace(how, factor=1.0, changing=None)
+    unscaled = replace(how, factor=1.0, changing=None, routes=None)
     plain = replace(unscaled, groups=0, weight=weight, names=names, process_set=node)
     means = framework.average(own, replace(plain, in_order=kinds != _kinds(training, gradients)))
     if everywhere:

@@ -70,13 +70,13 @@ def broadcast(
 
 
 def _for_horovod(root_rank: int) -> int:
-    """Horovod's number of a rank, which in scope ``"node"`` counts within the node."""
+    """Horovod's number of a rank, which in scope ``"node"`` may count within the node."""
     current = session.current()
     if current.scope == "world":
         return root_rank
     if root_rank not in current.node_ranks:
         raise ValueError(f"root_rank {root_rank} is not among this node's {current.node_ranks}.")
-    return current.node_ranks.index(root_rank)
+    return int(current.process_sets["tensorflow"].ranks[current.node_ranks.index(root_rank)])
 
 
 def broadcast_(

@@ -9,6 +9,7 @@ import horovod.torch as horovod
 import torch
 
 from gossip_hvd.adapter.variables.framework import NodeAverage
+from gossip_hvd.adapter.variables.host_routes import routed
 from gossip_hvd.profiling import REDUCE, in_range
 from gossip_hvd.torch.core.operations.backend import countable, on_supported_device
 from gossip_hvd.torch.core.reduction.reduction import NATIVE
@@ -26,6 +27,7 @@ class PendingAverage:
 
     @in_range(REDUCE)
     def __init__(self, gradients: Sequence[Any], how: NodeAverage) -> None:
+        how = routed(how)
         tensors = [g.to_dense() if g.is_sparse else g for g in gradients]
         if (weight := how.current_weight()) != 1.0:
             tensors = [g * weight for g in tensors]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -9,8 +10,9 @@ import horovod.torch as horovod
 import torch
 
 from gossip_hvd.adapter.checks.checks import Checks
+from gossip_hvd.adapter.host_reduction import Devices
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.variables.framework import ABSENT, DENSE, Action, NodeAverage
+from gossip_hvd.adapter.variables.framework import ABSENT, DENSE, Action, NodeAverage, TimedAverage
 from gossip_hvd.adapter.variables.overlap import BucketSource
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Memory
@@ -18,6 +20,7 @@ from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, field_of
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.profiler import connect_profiler
+from gossip_hvd.torch.core.reduction.host_library import HostWait, devices_of
 from gossip_hvd.torch.keras_backend.average import PendingAverage, native
 from gossip_hvd.torch.keras_backend.overlap import HookOverlap
 from gossip_hvd.torch.keras_backend.transfers import HostTransfers, Pair
@@ -126,6 +129,21 @@ class Torch:
         """Average the gradients over the node, all in one operation."""
         return PendingAverage(gradients, how).wait()
 
+    def timed_average(self) -> TimedAverage:
+        """Make the function that times the averages of one model."""
+        wait = HostWait()
+
+        def timed(gradients: Sequence[Any], average: Callable[[], list[Any]]) -> tuple[Any, float]:
+            wait.start(gradients[0].device if gradients else torch.device("cpu"))
+            averaged, seconds = average(), wait.stop()
+            return averaged, math.nan if seconds is None else seconds
+
+        return timed
+
+    def devices(self, variables: Sequence[Any]) -> Devices:
+        """Return where these variables are."""
+        return devices_of([*map(native, variables)])
+
     def average_number(self, number: Any, how: NodeAverage) -> Any:
         """Average one number over the node."""
         number = torch.as_tensor(number, device="cpu").detach().float()
@@ -154,12 +172,13 @@ class Torch:
 
     def run_if(
         self,
-        is_due: Callable[[], bool],
+        is_due: Callable[..., bool],
         trace: Callable[[], dict[int, Any]],
         otherwise: Mapping[int, Any],
+        numbers: Sequence[Any] = (),
     ) -> dict[int, Any]:
         """Return the tensors of ``trace`` if it is due, or else the others."""
-        return trace() if is_due() else dict(otherwise)
+        return trace() if is_due(*numbers) else dict(otherwise)
 
     def call_if(self, is_due: Callable[[], bool], action: Action, variables: Sequence[Any]) -> None:
         """Call a function if it is due."""

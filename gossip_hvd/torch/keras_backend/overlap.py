@@ -24,6 +24,7 @@ from typing import Any, cast
 import torch
 
 from gossip_hvd.adapter.variables.framework import Action, Framework, NodeAverage
+from gossip_hvd.adapter.variables.host_routes import routed
 from gossip_hvd.adapter.variables.overlap import BucketSource, UpdateRule
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.methods.plan import GRADIENTS
@@ -130,6 +131,8 @@ class HookOverlap:
 
     def _begin(self, rule: UpdateRule) -> None:
         self._inputs = self._inputs_of_update(rule, self._how)
+        if self.source.is_left_to_host:
+            return
         if self.source.slot not in self._memory.slots:  # The round asks where the tensors are.
             self._memory.load([self.source.slot])
         self.source.begin()
@@ -142,6 +145,8 @@ class HookOverlap:
     def _send(self, bucket: _Bucket, values: list[torch.Tensor], rule: UpdateRule) -> None:
         source = self.source
         bucket.is_sent = True
+        if source.is_left_to_host:
+            return
         if source.slot == GRADIENTS and not source.is_trusted:  # They might be sent twice.
             return
         if source.slot != GRADIENTS:
@@ -198,9 +203,8 @@ class HookOverlap:
     def _finish_averages(self, is_unchanged: bool, rule: UpdateRule) -> list[Any] | None:
         """Complete what any rank of the node has started; None if one cannot use the results."""
         votes = [int(not is_unchanged), *(int(one.average is not None) for one in self._buckets)]
-        if self._how.process_set is not None:
-            how = replace(self._how, prefix=f"{self._how.prefix}_buckets")
-            votes = self._framework.highest(votes, how)
+        if (how := routed(self._how)).process_set is not None:
+            votes = self._framework.highest(votes, replace(how, prefix=f"{how.prefix}_buckets"))
         has_changed, *started = votes
         for number, bucket in enumerate(self._buckets):
             if started[number] and not bucket.average:
@@ -239,7 +243,7 @@ class HookOverlap:
         return weight, float(rule.rate()), [one._version for one in self._parameters]
 
     def _why_it_blocks(self, rule: UpdateRule) -> str:
-        if not self.source.is_active:
+        if not (self.source.is_active or self.source.is_left_to_host):
             return GOSSIPS
         return rule.blocked_by or ("" if self.source.slot == GRADIENTS else rule.unpredictable)
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 
+from gossip_hvd.adapter.host_reduction import Devices
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.buffer.device import Stopwatch
-from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.operations.backend import horovod
 
@@ -32,7 +32,8 @@ def connect_host(
     """
     span = model.session.host_spans.get("torch")
     is_wanted = span is not None and model.options.is_auto_method and not model.sharded
-    serves = is_wanted and op in (horovod.Average, horovod.Sum) and devices_fit(model, parameters)
+    is_wanted = is_wanted and op in (horovod.Average, horovod.Sum)
+    serves = is_wanted and devices_of(parameters).fit_all_ranks(model.session)
     has_wide_gradients = any(map(is_wider_than_fp16, parameters))
     model.host.connect(span, serves=serves, offers_fp16=has_wide_gradients and not compresses)
 
@@ -42,15 +43,11 @@ def is_wider_than_fp16(tensor: torch.Tensor) -> bool:
     return tensor.dtype in (torch.float32, torch.float64, torch.complex64, torch.complex128)
 
 
-def devices_fit(model: Model, parameters: Sequence[torch.Tensor]) -> bool:
-    """Return whether all ranks place their parameters alike, and NCCL gets no GPU twice."""
-    places: dict[torch.device, int] = {}
-    spread = [places.setdefault(p.device, len(places)) for p in parameters]
-    placement = [[device.type for device in places], spread if len(places) > 1 else []]
-    gpus = [cuda.name_of(device) for device in places] if horovod.nccl_built() else []
-    every = gather_values(model.session.world, [placement, gpus], "the ranks' devices")
-    used = [(place, gpu) for _, names in every for place, gpu in enumerate(names) if gpu]
-    return all(theirs == placement for theirs, _ in every) and len(set(used)) == len(used)
+def devices_of(parameters: Sequence[torch.Tensor]) -> Devices:
+    """Return where these parameters are."""
+    devices = [parameter.device for parameter in parameters]
+    names = filter(None, map(cuda.name_of, dict.fromkeys(devices))) if horovod.nccl_built() else ()
+    return Devices.of([(device.type, device.index) for device in devices], [*names])
 
 
 class HostWait:

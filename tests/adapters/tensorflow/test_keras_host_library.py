@@ -1,0 +1,199 @@
+"""``method="auto"`` under Keras: one traced step averages with Horovod, or with this library."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from unittest import mock
+
+import numpy as np
+import pytest
+from any_keras import keras
+from rank import Rank
+from ranks import Job, on_ranks
+from scripted import scripted
+from warned import warned
+from which_keras import KERAS_2
+
+import gossip_hvd.keras as hvd
+from gossip_hvd.adapter.host_reduction import MOST_REFUSALS
+from gossip_hvd.engine.autotune.round_timer import RoundTimer
+from gossip_hvd.job import session
+
+pytestmark = pytest.mark.oldest
+
+SINGLE, UNEQUAL = Job(2, adapter="tensorflow"), Job(3, "node", 2, "tensorflow")
+ON_TORCH = [] if KERAS_2 else [Job(3, "node", 2, "keras-torch")]
+TO_AND_FRO = {1: "host", 3: "allreduce", 5: "host"}
+ROWS, WIDTH, RATE = 4, 192, 5.0
+
+
+def samples(rank, step):
+    random = np.random.default_rng(100 * step + rank)
+    return random.integers(20, size=ROWS), random.normal(size=(ROWS, WIDTH)).astype(np.float32)
+
+
+class Run:
+    """A table of rows and two matrices with SGD; its control is NumPy, with all ranks' samples."""
+
+    def __init__(self, me, *, in_one_call=1, **options):
+        keras.utils.set_random_seed(0)
+        dense = (keras.layers.Dense(WIDTH, use_bias=False) for _ in range(2))
+        rows = keras.Input((), dtype="int32"), keras.layers.Embedding(20, WIDTH)
+        self.me, self.model, self.steps = me, keras.Sequential([*rows, *dense]), 0
+        self.control = [one.astype(np.float64) for one in self.model.get_weights()]
+        rate = RATE if options.get("op") == hvd.Sum else RATE * me.size
+        options = {"method": "auto", **options}
+        optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(rate), **options)
+        self.model.compile(optimizer, "mse", steps_per_execution=in_one_call)
+        self.gossip = optimizer.gossip
+
+    def train(self, steps):
+        numbers = range(self.steps, self.steps + steps)
+        batches = [samples(self.me.rank, step) for step in numbers]
+        inputs, targets = map(np.concatenate, zip(*batches, strict=True))
+        self.model.fit(inputs, targets, batch_size=ROWS, shuffle=False, verbose=0)
+        for _ in numbers:
+            self.step_control(range(self.me.size))
+        return self
+
+    def step_control(self, ranks):
+        table, first, second = self.control
+        batches = [samples(rank, self.steps) for rank in ranks]
+        inputs, targets = map(np.concatenate, zip(*batches, strict=True))
+        hidden = table[inputs] @ first
+        slope = 2 * (hidden @ second - targets) / (ROWS * WIDTH)
+        of_table = np.zeros_like(table)
+        np.add.at(of_table, inputs, slope @ second.T @ first.T)
+        gradients = of_table, table[inputs].T @ (slope @ second.T), hidden.T @ slope
+        self.control = [w - RATE * g for w, g in zip(self.control, gradients, strict=True)]
+        self.steps += 1
+
+    @property
+    def error(self):
+        pairs = zip(self.model.get_weights(), self.control, strict=True)
+        return max(abs(ours - expected).max() for ours, expected in pairs)
+
+    @property
+    def is_equal_everywhere(self):
+        values = b"".join(one.tobytes() for one in self.model.get_weights())
+        return len(set(self.me.gather(values))) == 1
+
+
+class HostRounds:
+    """Within it, ``numbers`` gets each round whose step has reported a wait for Horovod."""
+
+    def __init__(self, engine):
+        self.numbers, self._engine = [], engine
+        self._patch = mock.patch.object(RoundTimer, "waited_for_host", self._note)
+
+    def _note(self, seconds):
+        assert 0 <= seconds < 100
+        self.numbers += [number] if (number := self._engine().number) else []
+
+    def __enter__(self):
+        self._patch.start()
+        return self
+
+    def __exit__(self, *_):
+        self._patch.stop()
+
+
+def spans_all_ranks():
+    (span,) = session.current().host_spans.values()
+    return span._spanned() == hvd.size()
+
+
+@on_ranks([SINGLE, UNEQUAL, Job(3, "world", 2, "tensorflow"), *ON_TORCH])
+def test_one_step_function_trains_as_one_process(me: Rank) -> None:
+    in_one_call = 1 if me.job.adapter == "keras-torch" else 4
+    options = {"op": hvd.Sum, "groups": 2} if me.job.scope == "world" else {}
+    with scripted(TO_AND_FRO), warned(me):
+        run = Run(me, in_one_call=in_one_call, **options)
+        with HostRounds(lambda: run.gossip.engine) as host:
+            sent = run.train(8).gossip.engine.record.bytes_sent
+            run.train(4)
+    assert host.numbers == [1, 2, *range(5, 12)]
+    assert run.gossip.engine.record.bytes_sent - sent < 1000
+    assert run.error < 1e-6
+    assert run.is_equal_everywhere
+
+
+@on_ranks([UNEQUAL, *ON_TORCH])
+def test_it_changes_to_fp16_and_to_gossip_and_ends_with_one_model(me: Rank) -> None:
+    with scripted({1: "host-fp16", 3: "gossip", 5: "host"}):
+        run = Run(me)
+        with HostRounds(lambda: run.gossip.engine) as host:
+            assert 1e-6 < run.train(3).error < 1e-3
+            assert not spans_all_ranks()
+            run.train(5)
+    assert host.numbers == [1, 2, 6, 7]
+    assert run.is_equal_everywhere
+
+
+@on_ranks([UNEQUAL, *ON_TORCH])
+def test_ranks_that_have_joined_count_as_zeros(me: Rank) -> None:
+    steps = [6, 2, 4]
+    with scripted({1: "host"}):
+        run = Run(me)
+        start = run.control
+        run.train(steps[me.rank])
+        hvd.join()
+    run.control, run.steps = start, 0
+    for step in range(max(steps)):
+        run.step_control([rank for rank, count in enumerate(steps) if step < count])
+    assert spans_all_ranks()
+    assert run.error < 1e-6
+
+
+@on_ranks([UNEQUAL])
+def test_two_tapes_in_one_graph_have_different_spans(me: Rank) -> None:
+    tf, tensorflow_hvd = import_module("tensorflow"), import_module("gossip_hvd.tensorflow")
+    variables, spans = [tf.Variable(tf.zeros(3)) for _ in range(2)], []
+
+    @tf.function
+    def step(both):
+        for variable in variables[: 1 + both]:
+            with tf.GradientTape() as tape:
+                loss = tf.reduce_sum(variable * me.rank)
+            tape = tensorflow_hvd.DistributedGradientTape(tape, method="auto")
+            variable.assign_add(tape.gradient(loss, [variable])[0])
+
+    # The second is two rounds behind, so each has rounds in which only the other uses Horovod.
+    with scripted({1: "host", 4: "allreduce"}):
+        for number in range(8):
+            step(number >= 2)
+            spans.append(spans_all_ranks())
+    assert spans == [True] * 5 + [False] * 3
+    np.testing.assert_allclose([one.numpy() for one in variables], [[8] * 3, [6] * 3], rtol=1e-6)
+
+
+@on_ranks([UNEQUAL])
+def test_the_graph_of_a_named_method_keeps_horovod_inside_the_node(me: Rank) -> None:
+    named = Run(me, method="allreduce").train(1)
+    with scripted({1: "host"}):
+        run = Run(me).train(MOST_REFUSALS + 1)
+    assert run.gossip._model.host.library() is None
+    assert max(run.error, named.train(1).error) < 1e-6
+    del named
+    with scripted({1: "host"}):
+        assert Run(me).train(2).error < 1e-6
+    assert spans_all_ranks()
+
+
+@on_ranks([Job(3, adapter="tensorflow", sites="0;1,2")])
+def test_a_graph_of_the_script_that_names_the_node_keeps_its_meaning(me: Rank) -> None:
+    tf, tensorflow_hvd = import_module("tensorflow"), import_module("gossip_hvd.tensorflow")
+    node, ranks = hvd.node_process_set(), me.nodes[me.node]
+
+    @tf.function
+    def in_node(value):
+        last = tensorflow_hvd.broadcast(value, ranks[-1], process_set=node)
+        return tensorflow_hvd.allreduce(value, op=hvd.Sum, process_set=node), last
+
+    with scripted({1: "host", 3: "allreduce"}):
+        run = Run(me)
+        for steps in (2, 3):
+            run.train(steps)
+            assert spans_all_ranks()
+            assert node is None or [*in_node(tf.constant(me.rank))] == [sum(ranks), ranks[-1]]
+    assert run.error < 1e-6
