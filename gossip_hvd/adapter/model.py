@@ -345,12 +345,6 @@ class Model:
             self.run(self.engine.after_step())
         self.first_meeting.stepped()
 
-    def merge_if_due(self, state: Any) -> None:
-        """End a step with the merge that a change from gossip to all-reduce needs."""
-        if self.engine.needs_merge:
-            self.run(self.engine.merge_replicas(state))
-            self.session.replicas.mark_equal()
-
     @contextmanager
     def out_of_data(self) -> Iterator[None]:
         """Keep the job's method, and put off a merge, while this rank only follows the others."""

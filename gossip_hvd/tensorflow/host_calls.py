@@ -118,7 +118,10 @@ def branch_on_host(
 def call_with_variables_if(
     is_due: Callable[[], bool], action: Callable[[], None], variables: Sequence[Any]
 ) -> None:
-    """Do what ``call_with_variables`` does, in the few steps in which it is due."""
+    """Do what ``call_with_variables`` does, in the few steps in which it is due.
+
+    A graph asks ``is_due`` only after all that has changed the first variable in this step.
+    """
     if tf.executing_eagerly():
         if is_due():
             action()
@@ -130,7 +133,8 @@ def call_with_variables_if(
 
     # TensorFlow visits every operation of an inlined branch, also in steps that do not take it.
     apart = tf.function(trace, autograph=False, experimental_attributes={"_noinline": True})
-    branch_on_host(is_due, apart, {})
+    with tf.control_dependencies([native(variables[0]).read_value()]):
+        branch_on_host(is_due, apart, {})
 
 
 def _call(body: Any, tensors: Sequence[Any], dtypes: Sequence[Any]) -> list[Any]:

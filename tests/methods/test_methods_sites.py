@@ -24,8 +24,8 @@ from rows import (
 from gossip_hvd.buffer import layout
 from gossip_hvd.engine.saving.state import checked, plain_state
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.methods import Crossover, Gossip
-from gossip_hvd.methods.plan import WEIGHTS
+from gossip_hvd.methods import Crossover, Gossip, Schedule, method_of
+from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation, VectorSimulation
 from gossip_hvd.topology import Fair
 from gossip_hvd.topology.nodes import Cluster
@@ -70,6 +70,16 @@ def test_the_merged_model_moves_by_the_mean_step_of_all_ranks(name, timing):
     found = merged(sites_of(sizes), method, timing, gradients, step)
     # Push-sum rounds its masses to 2⁻⁴⁰.
     np.testing.assert_allclose(found, expected, atol=1e-9)
+
+
+def test_a_quantized_mean_of_gradients_weighs_the_sites():
+    """Only a schedule leaves that to the round, whose C loops know equal weights only."""
+    method = Schedule({0: method_of("rounded_allreduce").with_options(bits=8), 9: "crossover"})
+    model, sizes = layout.Layout.blocks([layout.Field("weight", "float32", 1 << 14, 4)]), (1, 3)
+    sim = Simulation(sites_of(sizes), method, model, slots=[GRADIENTS])
+    gradients = np.random.default_rng(0).normal(size=(len(sizes), 1 << 14))
+    sim.train(lambda node, _: gradients[node], lambda _: None)
+    np.testing.assert_allclose(sim.values(0, GRADIENTS), np.average(gradients, 0, sizes), atol=0.1)
 
 
 @pytest.mark.extended

@@ -25,6 +25,7 @@ from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.option_facts import facts_of
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, run_all_pending
+from gossip_hvd.adapter.replica_repair import is_repair_due, repair_replicas
 from gossip_hvd.adapter.saved_layout import Rearranged, layout_of_state, warn_of_unmixed_copies
 from gossip_hvd.adapter.subscribers import observe_steps
 from gossip_hvd.adapter.variables.comparison import agreed_layout, comparable
@@ -487,10 +488,15 @@ class VariablesTraining:
         gossip = partial(self.framework.run, self._memory, (WEIGHTS,), self._after_step, numbers)
         self.framework.run_if(lambda: not self._has_all_reduced, gossip, {})
         variables = [*self._variables, *optimizer._state_to_merge().variables]
-        self.framework.call_if(lambda: self.model.engine.needs_merge, self._merge, variables)
+        self.framework.call_if(partial(is_repair_due, self.model), self._repair, variables)
 
-    def _merge(self) -> None:
-        self.model.merge_if_due(self.optimizer()._state_to_merge())
+    def _repair(self) -> None:
+        repair_replicas(self.model, self.optimizer()._state_to_merge(), self.sampler.read_weights)
+
+    def call_on_host(self, action: Action, numbers: Sequence[Any]) -> None:
+        """Call a function with the values of these scalar tensors, in every run of the step."""
+        assert self._memory is not None
+        self.framework.run(self._memory, (), action, numbers)
 
     @property
     def _changes_method(self) -> bool:

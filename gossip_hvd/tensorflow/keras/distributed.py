@@ -36,6 +36,7 @@ from gossip_hvd.tensorflow.keras.saved_arguments import (
     add_to_compile_config,
     note_compile_config,
 )
+from gossip_hvd.tensorflow.keras.skipping import with_shared_overflow
 from gossip_hvd.tensorflow.keras.steps import COMPUTING, STEPS, Keras3Step, plain_copy
 from gossip_hvd.tensorflow.keras.unaveraged import step_of, stepping
 from gossip_hvd.tensorflow.keras.versions import ops, version_of
@@ -144,13 +145,15 @@ class Distributed(_Base):  # type: ignore[misc]
                 if grads[i] is not None and not getattr(v, "overwrite_with_gradient", False)
             ]
 
+            trained = [variables[i] for i in places]
+
             def with_averaged(averaged: list[Any]) -> Any:
+                averaged = with_shared_overflow(self, averaged, trained)
                 found = dict(zip(places, averaged, strict=True))
                 every = [found.get(i, g) for i, g in enumerate(grads)]
                 step = functools.partial(run_update, self, update, every, variables)
                 return checked(self._gossip_adapter, self, step, every, variables, grads)
 
-            trained = [variables[i] for i in places]
             return self._step(with_averaged, [grads[i] for i in places], trained, rate)
 
     def _exchange(self, variables: list[Any], rate: list[Any]) -> None:

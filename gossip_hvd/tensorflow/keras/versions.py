@@ -315,6 +315,7 @@ def _tensorflows_ops() -> Any:
         cond=tf.cond,
         convert_to_numpy=lambda x: np.array(x.numpy() if hasattr(x, "numpy") else x),
         convert_to_tensor=tf.convert_to_tensor,
+        sum=tf.reduce_sum,
         zeros_like=tf.zeros_like,
     )
 
