@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import logging
 import os
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -101,7 +100,7 @@ def inform(topic: str, text: str, *, where: Where = "rank", once: bool = False) 
         return
     if any(not isinstance(handler, logging.NullHandler) for handler in _handlers(logging.INFO)):
         _log_without_blocking(_log.info, topic, text)
-    elif _log.level <= logging.INFO and _log.propagate:
+    elif _log.level <= logging.INFO and _log.propagate and _passes_filters(topic, text):
         show(text)
 
 
@@ -113,8 +112,19 @@ def show(text: str, *, where: Where = "rank") -> None:
 
 def fail(text: str) -> None:
     """Say why the job ends: in the log, and on stderr in any case."""
+    written: list[logging.LogRecord] = []
+
+    def note(record: logging.LogRecord) -> bool:
+        written.append(record)
+        return True
+
+    handlers = _stderr_handlers()
+    for handler in handlers:
+        handler.addFilter(note)  # As the last filter, it sees only what all others let pass.
     _log_without_blocking(_log.error, "failure", text)
-    if not _reaches_stderr(logging.ERROR):
+    for handler in handlers:
+        handler.removeFilter(note)
+    if not any(getattr(record, "topic", "") == "failure" for record in written):
         streams.say_fatal(f"{PREFIX}{text}\n")
 
 
@@ -191,13 +201,22 @@ def _write_record(log: Callable[..., None], topic: str, text: str) -> None:
         log(f"{PREFIX}{text}", extra={"topic": topic})
 
 
-def _reaches_stderr(level: int) -> bool:
-    """Return whether a record of this level is written to the process's stderr."""
-    if not _log.isEnabledFor(level):
-        return False
-    if not _log.hasHandlers():
-        return streams.is_real_stderr(sys.stderr)  # Python's handler of last resort writes there.
-    return any(streams.is_real_stderr(getattr(one, "stream", None)) for one in _handlers(level))
+def _passes_filters(topic: str, text: str) -> bool:
+    """Return whether the program's filters on our logger let an informative line pass."""
+    filters = logging.Filterer()
+    filters.filters = [one for one in _log.filters if one is not streams.clear_progress_bars]
+    with suppress(Exception):
+        record = _log.makeRecord(_log.name, logging.INFO, __file__, 0, PREFIX + text, (), None)
+        record.topic = topic
+        return bool(filters.filter(record))
+    return True
+
+
+def _stderr_handlers() -> list[logging.Handler]:
+    """Return the handlers that would write an error to the process's stderr."""
+    _log.disabled = False
+    handlers = _handlers(logging.ERROR) if _log.hasHandlers() else [logging.lastResort]
+    return [one for one in handlers if one and streams.is_real_stderr(getattr(one, "stream", None))]
 
 
 def _handlers(level: int) -> Iterator[logging.Handler]:

@@ -105,3 +105,19 @@ def test_each_object_has_its_own_warning(caplog):
     for owner in (first, first, second):
         messages.warn("topic", "text", once_for=owner)
     assert caplog.messages == ["gossip_hvd: text"] * 2
+
+
+@pytest.mark.parametrize("filtered", ["handler", "logger", "nothing"])
+def test_no_filter_hides_or_doubles_why_the_job_ends(filtered, monkeypatch, capfd):
+    log = logging.getLogger("gossip_hvd")
+    with open(2, "w", closefd=False) as stderr:
+        handler = logging.StreamHandler(stderr)
+        monkeypatch.setattr(sys, "stderr", stderr)
+        monkeypatch.setattr(logging.root, "handlers", [handler])
+        if filtered != "nothing":
+            monkeypatch.setattr(log if filtered == "logger" else handler, "filters", [lambda _: 0])
+        messages.fail("the end")
+        messages.inform("choice", "a choice")
+        monkeypatch.undo()
+    expected = "gossip_hvd: the end\n" + PRINTED * (filtered != "logger")
+    assert capfd.readouterr().err == expected
