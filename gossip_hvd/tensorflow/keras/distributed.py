@@ -33,7 +33,6 @@ from gossip_hvd.tensorflow.keras.partial_updates import check_update
 from gossip_hvd.tensorflow.keras.prediction import update_rule_of
 from gossip_hvd.tensorflow.keras.saved_arguments import (
     Texts,
-    add_to_compile_config,
     note_compile_config,
 )
 from gossip_hvd.tensorflow.keras.skipping import with_shared_overflow
@@ -319,7 +318,6 @@ def with_wrapping(get_compile_config: Any) -> Any:
             config = _CompileConfig(config)
             config.wrapping = wrapping
             save_choice(model, config)
-            add_to_compile_config(config, saved_texts(model) or {})
         return config
 
     return method

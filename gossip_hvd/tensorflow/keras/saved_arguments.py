@@ -1,6 +1,6 @@
 """Keeps the arguments of ``DistributedOptimizer`` in a model's file, for ``load_model``.
 
-They are one more entry beside the optimizer's configuration, which plain Keras ignores. The entry
+They are one more entry beside the model's configuration, which plain Keras ignores. The entry
 is JSON text that maps each name to a Python literal, or to null for an object that has none, such
 as a function. Arguments are stored as the program gave them, so ``"auto"`` chooses again.
 """
@@ -16,6 +16,7 @@ import sys
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from importlib import import_module
 from typing import Any
 
 import h5py  # type: ignore[import-untyped]  # Keras needs it too
@@ -29,7 +30,7 @@ from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.versions import Keras3
 
 ENTRY = "gossip_hvd_arguments"
-"""The entry's name in the optimizer of a ``.keras`` file, and in the metadata of older formats."""
+"""The entry's name in the config of a ``.keras`` file, and in the metadata of older formats."""
 
 HOROVODS_DEFAULTS = {
     "compression": "Compression.none",
@@ -50,7 +51,7 @@ Texts = Mapping[str, str | None]
 """The text of each argument by its name; None if it cannot be stored."""
 
 _loaded: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
-"""The entry of each model that was compiled from a ``.keras`` file."""
+"""The entry of each model that was loaded from a ``.keras`` file."""
 
 
 def texts_of(arguments: Mapping[str, Any]) -> Texts:
@@ -93,10 +94,27 @@ def _value_of(name: str, text: str) -> Any:
 # Writing ------------------------------------------------------------------------------------------
 
 
-def add_to_compile_config(config: dict[str, Any], texts: Texts) -> None:
-    """Put the entry into the optimizer of a compile config, which a ``.keras`` file holds."""
-    if isinstance(config.get("optimizer"), dict):
-        config["optimizer"] = {**config["optimizer"], ENTRY: json.dumps(texts)}
+def store_in_keras_files(version: Keras3, texts_for: Callable[[Any], Texts | None]) -> None:
+    """Wrap the functions by which Keras writes and reads the config of a ``.keras`` file.
+
+    The entry is not in the compile config, since a model may write that in a way of its own.
+    """
+    module: Any = import_module(f"{version.keras.__name__}.src.saving.saving_lib")
+    serialize, deserialize = module.serialize_keras_object, module.deserialize_keras_object
+
+    @functools.wraps(serialize)
+    def with_entry(model: Any) -> Any:
+        config, texts = serialize(model), texts_for(model)
+        return config if texts is None else {**config, ENTRY: json.dumps(texts)}
+
+    @functools.wraps(deserialize)
+    def noting_entry(config: Any, *args: Any, **kwargs: Any) -> Any:
+        model = deserialize(config, *args, **kwargs)
+        if isinstance(config, dict) and ENTRY in config:
+            _loaded[model] = config[ENTRY]
+        return model
+
+    module.serialize_keras_object, module.deserialize_keras_object = with_entry, noting_entry
 
 
 def store_in_legacy_files(version: Keras3, texts_for: Callable[[Any], Texts | None]) -> None:
@@ -121,7 +139,7 @@ def store_in_legacy_files(version: Keras3, texts_for: Callable[[Any], Texts | No
 
 
 def note_compile_config(model: Any, config: Any) -> None:
-    """Remember the entry in the config from which Keras has compiled a model."""
+    """Remember the entry of a file of 0.10.0, which has it in the compile config's optimizer."""
     optimizer = config.get("optimizer") if isinstance(config, dict) else None
     if isinstance(optimizer, dict) and ENTRY in optimizer:
         _loaded[model] = optimizer[ENTRY]

@@ -45,7 +45,7 @@ from gossip_hvd.tensorflow.keras.layers import (
 )
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.process_group import ignore_process_group, leave_process_group
-from gossip_hvd.tensorflow.keras.saved_arguments import store_in_legacy_files
+from gossip_hvd.tensorflow.keras.saved_arguments import store_in_keras_files, store_in_legacy_files
 from gossip_hvd.tensorflow.keras.saved_replica import saving_checkpoint, saving_layer
 from gossip_hvd.tensorflow.keras.scored import with_scored_weights
 from gossip_hvd.tensorflow.keras.steps import outside_the_trace
@@ -115,6 +115,7 @@ def _watch(version: Keras3) -> None:
     _wrap(model, "train_on_batch", before=_before_batch)
     _wrap(model, "compile_from_config", after=compiled_from)
     model.get_compile_config = with_wrapping(model.get_compile_config)
+    store_in_keras_files(version, saved_texts)
     store_in_legacy_files(version, saved_texts)
     model.__deepcopy__ = deep_copy(vars(model).get("__deepcopy__"))
     for kind in (version.keras.callbacks.ModelCheckpoint, version.keras.callbacks.EarlyStopping):

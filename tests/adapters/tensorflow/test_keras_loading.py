@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import tempfile
 from dataclasses import replace
+from zipfile import ZipFile
 
+import numpy as np
 import pytest
 from any_keras import keras
 from keras_models import compiled, lines, on, small
@@ -89,3 +92,47 @@ def test_rank_0_alone_may_load_and_is_told_what_an_older_file_lacks(me: Rank) ->
         with pytest.raises(hvd.ConfigError, match="rank 0 has lr_correction=None"):
             resumed(older, recipe="auto")
         assert settings(resumed(older, **README)) == settings(model)
+
+
+class OwnCompileConfig(keras.Model):
+    """Saves how it was compiled in a way of its own, as Keras's guide to saving shows."""
+
+    def __init__(self, **options):
+        super().__init__(**options)
+        self.dense = keras.layers.Dense(2)
+
+    def call(self, inputs):
+        return self.dense(inputs)
+
+    def get_compile_config(self):
+        return {"own_optimizer": self.optimizer}
+
+    def compile_from_config(self, config):
+        self.compile(keras.saving.deserialize_keras_object(config["own_optimizer"]), "mse")
+        self.optimizer.build(self.trainable_variables)
+
+
+@on_ranks(TWO_NODES)
+def test_a_model_with_its_own_compile_config_keeps_the_arguments(me: Rank) -> None:
+    model, objects = OwnCompileConfig(), {"OwnCompileConfig": OwnCompileConfig}
+    model(np.ones((1, 4), np.float32))
+    model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1), method="auto"), "mse")
+    model.optimizer.build(model.trainable_variables)
+    with tempfile.TemporaryDirectory() as folder:
+        model.save(path := f"{folder}/own.keras")
+        assert settings(hvd.load_model(path, custom_objects=objects)) == settings(model)
+        assert not hasattr(keras.models.load_model(path, objects).optimizer, "gossip")
+
+
+@on_ranks(TWO_NODES)
+def test_the_arguments_are_found_where_0_10_0_has_stored_them(me: Rank) -> None:
+    model = distributed(**README)
+    with tempfile.TemporaryDirectory() as folder:
+        model.save(new := f"{folder}/new.keras")
+        with ZipFile(new) as source, ZipFile(old := f"{folder}/old.keras", "w") as target:
+            files = {name: source.read(name) for name in source.namelist()}
+            config, entry = json.loads(files["config.json"]), "gossip_hvd_arguments"
+            config["compile_config"]["optimizer"][entry] = config.pop(entry)
+            for name, content in (files | {"config.json": json.dumps(config)}).items():
+                target.writestr(name, content)
+        assert settings(hvd.load_model(old)) == settings(model)
