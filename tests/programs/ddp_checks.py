@@ -395,7 +395,7 @@ def advice() -> None:
 
     ours = made()
     ddp.attach(*ours)
-    with warned("pass backward_passes_per_step=2 to attach;"):
+    with warned("but its last within model.no_sync()"):
         accumulate(*ours)
     theirs, ours = made(), made()
     with refused("whole number"):
@@ -476,6 +476,34 @@ def late_step() -> None:
     assert gossip.round == 2
     digests = of_ranks(model.parameters())
     assert len(set(digests[: node_size()])) == 1
+
+
+@check
+def clipped_short_steps_are_ddp() -> None:
+    """An epoch ends with a step of fewer passes than ``backward_passes_per_step``."""
+
+    def accumulate(limit: float | None, **options: Any) -> Any:
+        model, optimizer = made()
+        if options:
+            ddp.attach(model, optimizer, backward_passes_per_step=3, **options)
+        for number in range(15):
+            model(batch(number)).square().mean().backward()
+            if number % 5 in (2, 4):
+                if limit:
+                    torch.nn.utils.clip_grad_norm_(model.parameters(), limit)
+                optimizer.step()
+                optimizer.zero_grad()
+        return model, optimizer
+
+    with scripted({4: "allreduce"}):
+        with warned("every backward pass averages, as under DDP"):
+            clipped, _ = accumulate(0.25, method="auto")
+        unclipped, optimizer = accumulate(None, method="auto")
+    assert_close(clipped, accumulate(0.25)[0])
+    assert_close(unclipped, accumulate(None)[0])
+    assert optimizer.gossip.round == 6
+    with warned("each rank's own gradient, where DDP gives it their mean"):
+        accumulate(0.25, method="allreduce")
 
 
 @check

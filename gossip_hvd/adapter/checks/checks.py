@@ -18,6 +18,7 @@ from gossip_hvd.adapter.checks.script_barrier import ScriptBarrier
 from gossip_hvd.adapter.checks.shared_updates import SharedUpdates
 from gossip_hvd.adapter.checks.short_steps import ShortSteps
 from gossip_hvd.adapter.checks.slow_machines import SlowMachines
+from gossip_hvd.adapter.checks.surplus_rounds import SurplusRounds
 from gossip_hvd.adapter.sampling.gathering import SampleGatherer
 from gossip_hvd.adapter.sampling.sampler import StepSampler
 from gossip_hvd.job.context import Session
@@ -36,6 +37,7 @@ CHECKS: tuple[type[Check], ...] = (
     LinkWait,
     LateMachines,
     SavedReplica,
+    SurplusRounds,
 )
 
 
@@ -51,11 +53,16 @@ class Checks:
     def __init__(self, sampler: StepSampler) -> None:
         self.sampler = sampler
         self.on = self.may_advise = setting("CHECKS") == "on"
-        self.each = {kind: kind(self) for kind in CHECKS}
+        self.each: dict[type[Check], Check] = {}
         if self.on or sampler.chooses_method:
             sampler.subscribe(SampleGatherer(sampler))
-        for check in self.each.values():
-            sampler.subscribe(check)
+        for kind in CHECKS:
+            self.add(kind(self))
+
+    def add(self, check: Check) -> None:
+        """Add a check at the end of the list; a framework adds those that only it has."""
+        self.each[type(check)] = check
+        self.sampler.subscribe(check)
 
     @property
     def replicas(self) -> Replicas:

@@ -79,6 +79,9 @@ class Subscriber:
     def on_tables(self, tables: Sequence[TableGradient]) -> None:
         """These are the gradients of all tables."""
 
+    def on_step_call(self) -> None:
+        """Under PyTorch: the program calls ``step``, which may still have to reduce gradients."""
+
     def on_step(self, reading: Reading | None) -> None:
         """The optimizer steps. A gradient tape reports the same step once more."""
 
@@ -242,7 +245,7 @@ class StepSampler:
             self.hides_own_gradient = isinstance(method, HostAllReduce)
         if self.enabled:
             self.poll()
-            self.publish(methodcaller("on_reduction"))
+        self.publish(methodcaller("on_reduction"))
 
     def weighed(self, sample: Sample | None) -> None:
         """Report the weights at this reduction."""
@@ -257,6 +260,10 @@ class StepSampler:
     def saw_tables(self, tables: Sequence[TableGradient]) -> None:
         """Report the gradients of all tables."""
         self.publish(methodcaller("on_tables", tables), Values.TABLES)
+
+    def step_called(self) -> None:
+        """Report that the program calls the optimizer's ``step``."""
+        self.publish(methodcaller("on_step_call"))
 
     def stepping(self, reading: Reading | None = None) -> None:
         """Count a step of the optimizer, with its hyperparameters if they are wanted."""

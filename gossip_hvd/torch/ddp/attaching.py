@@ -74,7 +74,7 @@ def attach(
         sites: see ``init``.
         on_node_loss: see ``init``.
         backward_passes_per_step: how many backward passes outside of ``no_sync`` accumulate
-            before gradients are averaged.
+            before gradients are averaged. Prefer ``no_sync``, above all if you clip gradients.
         method: as for ``DistributedOptimizer``.
         segments: as for ``DistributedOptimizer``.
         weight_copies: as for ``DistributedOptimizer``.

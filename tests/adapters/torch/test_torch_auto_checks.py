@@ -19,6 +19,7 @@ from torch.nn import functional
 import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.checks.data_skew import DataSkew
 from gossip_hvd.torch.core.checks import checked_steps
+from gossip_hvd.torch.core.checks.local_parameters import GradientMarks
 from gossip_hvd.tuning.findings import DATA_SKEW, RARE_ROWS, SHARED_UPDATES, SHUFFLED_DATA
 
 pytestmark = pytest.mark.large_model
@@ -219,3 +220,11 @@ def test_a_check_that_fails_rules_gossip_out(me: Rank) -> None:
     with scripted({1: "allreduce"}), findings() as found, fails:
         Classes(me).train(4)
     assert me.rank or found.keys() == {DATA_SKEW}
+
+
+@on_ranks([Job(2)])
+def test_an_error_in_a_check_of_pytorch_disables_only_that_check(me: Rank) -> None:
+    with mock.patch.object(GradientMarks, "on_reduction", side_effect=KeyError) as broken:
+        sampler = Classes(me).train(3).optimizer.gossip._training.sampler
+    assert broken.call_count == 1
+    assert [*sampler.errors] == [GradientMarks.topic]

@@ -47,7 +47,7 @@ def test_nodes_of_one_rank_have_the_bits_of_horovod(tmp_path: Path) -> None:
 
 def test_three_nodes_train_as_ddp_and_differ_until_they_are_averaged(tmp_path: Path) -> None:
     names = "allreduce_is_ddp", "nodes_differ_until_the_average", AUTO
-    checked(tmp_path, "torchrun", 3, *names, NODE_SIZE="1")
+    checked(tmp_path, "torchrun", 3, *names, "clipped_short_steps_are_ddp", NODE_SIZE="1")
 
 
 @pytest.mark.extended

@@ -14,17 +14,20 @@ from gossip_hvd.adapter.sampling.sampler import Values
 from gossip_hvd.adapter.sampling.samples import Floats, Probe, Sample, TableGradient, is_table
 from gossip_hvd.buffer.sampling import places_of_step, spread
 from gossip_hvd.torch.core.checks import mistakes
-from gossip_hvd.torch.core.checks.observers import Observed, Observer
+from gossip_hvd.torch.core.checks.observers import Observed
 from gossip_hvd.torch.core.checks.sampled_values import select, to_host, used_rows, weight_rows
 from gossip_hvd.torch.core.hooks.wrapped import weakly
 from gossip_hvd.torch.core.operations.dtensors import local
 
 
-class CheckedSteps(Observer):
-    """Tells the sampler of a model about the steps of its optimizer, on a rank that has data."""
+class CheckedSteps:
+    """Tells the sampler of a model about the steps of its optimizer, on a rank that has data.
+
+    Its public methods are the events of a step, in their order.
+    """
 
     def __init__(self, seen: Observed) -> None:
-        super().__init__(seen)
+        self.seen = seen
         self._sampler, self._optimizer = seen.sampler, seen.optimizer
         self._parameters, self._shadows = seen.parameters, seen.shadows
         self._probe: Probe | None = None
@@ -36,14 +39,22 @@ class CheckedSteps(Observer):
         self._has_own_gradient = False
         seen.sampler.read_weights = weakly(self._weights)
 
-    def begins(self) -> None:  # noqa: D102
+    def begins(self) -> None:
+        """Backward has its first gradient; from now on the program's hooks may change weights."""
         if self._sampler.may_want(Values.WEIGHTS) and not self._sampler.count:
             with self._sampler.reading(Values.WEIGHTS):
                 self._start = self._weights()
 
-    def reduced_in_node(self) -> None:  # noqa: D102
-        sampler = self._sampler
-        sampler.reduced(self.seen.model.engine.reductions)
+    def reduced_in_node(self, blocked_by: str | None) -> None:
+        """No round has changed the gradients yet.
+
+        Args:
+            blocked_by: why backward has not overlapped; empty if it has, None if it did not try.
+        """
+        sampler, engine = self._sampler, self.seen.model.engine
+        sampler.reduced(engine.reductions)
+        if blocked_by is not None and engine.backward and not engine.alone:
+            sampler.backward_ended(blocked_by)
         start, self._start = self._start, None
         before, self._trained = self._trained, self._parameters.exchanged
         with sampler.reading(Values.WEIGHTS):
@@ -81,7 +92,8 @@ class CheckedSteps(Observer):
             for (name, shape, gradient), rows in zip(tables, used, strict=True)
         ]
 
-    def reduced(self) -> None:  # noqa: D102
+    def reduced(self) -> None:
+        """The gradients are those that the program gets."""
         if not self._has_own_gradient:
             self._sample_gradient()
 
@@ -91,7 +103,8 @@ class CheckedSteps(Observer):
                 self._selected.pop("used", None)
                 self._select("gradient", (p.grad for p in self._probed))
 
-    def before_step(self) -> None:  # noqa: D102
+    def before_step(self) -> None:
+        """The program has done with the gradients, unless the step has a closure."""
         sampler, reading = self._sampler, None
         if sampler.wants(Values.HYPERPARAMETERS) and not self._shadows.following:
             with sampler.reading(Values.HYPERPARAMETERS):
@@ -101,18 +114,21 @@ class CheckedSteps(Observer):
             if self._due() is not None:
                 self._select("used", (p.grad for p in self._probed))
 
-    def prepared(self) -> None:  # noqa: D102
+    def prepared(self) -> None:
+        """The weights are those that the optimizer begins with."""
         if self._probe is not None:
             with self._sampler.reading(Values.STEP):
                 self._select("before", self._probed)
                 self._probe.trial = self.seen.trial_of(self._probed, self._places)
 
-    def after_closure(self) -> None:  # noqa: D102
+    def after_closure(self) -> None:
+        """The step's closure has returned, so the program has done with the gradients."""
         if self._probe is not None:
             with self._sampler.reading(Values.STEP):
                 self._select("used", (p.grad for p in self._probed))
 
-    def after_step(self) -> None:  # noqa: D102
+    def after_step(self) -> None:
+        """The optimizer has stepped, and nothing is mixed yet."""
         probe, self._probe = self._probe, None
         if probe is not None and {"gradient", "before"} <= self._selected.keys():
             with self._sampler.reading(Values.STEP):

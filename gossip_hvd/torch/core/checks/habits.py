@@ -1,78 +1,45 @@
-"""The list of a step's observers, and those that warn of a training loop's habits."""
+"""Lists the checks that only PyTorch has, and holds those of the first step."""
 
 from __future__ import annotations
-
-from contextlib import suppress
 
 from torch import distributed
 from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd import messages
 from gossip_hvd.advice import name_of
-from gossip_hvd.torch.core.checks.checked_steps import CheckedSteps
 from gossip_hvd.torch.core.checks.local_parameters import GradientMarks
-from gossip_hvd.torch.core.checks.observers import Observer
+from gossip_hvd.torch.core.checks.observers import TorchCheck
 from gossip_hvd.torch.core.checks.saved_replica import SavedParameters
 from gossip_hvd.torch.core.hooks import modules
 from gossip_hvd.torch.core.operations import dtensors
 
-HABIT = 3
-"""So many steps in a row with several rounds each are the loop's way, not skipped steps."""
+
+class FirstStep(TorchCheck):
+    """Looks on rank 0 at what has become of model and optimizer before their first step."""
+
+    def start(self) -> bool:  # noqa: D102
+        return self.sampler.session.world.rank == 0
+
+    def on_step_call(self) -> None:  # noqa: D102
+        self.sampler.unsubscribe(self)
+        self.look()
+
+    def look(self) -> None:
+        """Warn of the mistake that this check is for."""
+        raise NotImplementedError
 
 
-class LostOverlap(Observer):
-    """Counts the steps that are meant to overlap with backward, and do not."""
+class ResumedOptimizer(FirstStep):
+    """The optimizer has a history, and the method begins again."""
 
-    def reduced_in_node(self) -> None:  # noqa: D102
-        seen, engine = self.seen, self.seen.model.engine
-        if seen.early and engine.backward and not engine.alone:
-            seen.sampler.backward_ended(seen.early.blocked_by)
+    topic = "resumed optimizer"
 
-
-class SurplusRounds(Observer):
-    """Warns of a loop that makes several rounds for each step."""
-
-    _rounds = _in_a_row = 0
-
-    def reduced(self) -> None:  # noqa: D102
-        model = self.seen.model
-        self._rounds += not (model.delegated or model.engine.alone or model.session.world.rank)
-
-    def after_step(self) -> None:  # noqa: D102
-        n, self._rounds = self._rounds, 0
-        sampler = self.seen.sampler
-        # A loop's way shows under all-reduce; what auto's gossip adds to it are skipped steps.
-        may_be_skips = sampler.chooses_method and not sampler.all_reduces
-        self._in_a_row = self._in_a_row + 1 if n > 1 and not may_be_skips else 0
-        if self._in_a_row == HABIT:
-            self.seen.checks.warn(
-                "surplus rounds",
-                f"{n} backward passes for one optimizer.step() make {n} rounds, so a step sends "
-                f"{n} times the bytes. To accumulate gradients, pass backward_passes_per_step={n} "
-                f"to {name_of('DistributedOptimizer')}; or run the passes that need no exchange "
-                "within optimizer.gossip.no_sync().",
-            )
-
-
-class FirstStep(Observer):
-    """Warns of what has become of model and optimizer between their wrapping and the first step."""
-
-    _first = True
-
-    def called(self) -> None:  # noqa: D102
-        first, self._first = self._first, False
-        if first and self.seen.model.session.world.rank == 0:
-            for check in self._resumed, self._sharded_later, self._in_ddp:
-                with suppress(Exception):  # An error disables only that check.
-                    check()
-
-    def _resumed(self) -> None:
-        """The optimizer has a history, and the method begins again."""
+    def look(self) -> None:  # noqa: D102
         model = self.seen.model
         begins = model.method.phased and not model.engine.alone and model.engine.number == 0
         if begins and (steps := self.seen.optimizer.steps_taken()) is not None:
             messages.warn(
-                "resumed optimizer",
+                self.topic,
                 f"this optimizer has taken {steps or 'some'} steps before, and method "
                 f"{model.method.name!r}, whose rounds follow a schedule, begins at round 0 again. "
                 "Save and load optimizer.gossip.state_dict() on every rank too, or use "
@@ -82,20 +49,31 @@ class FirstStep(Observer):
                 once=True,
             )
 
-    def _sharded_later(self) -> None:
+
+class LateSharding(FirstStep):
+    """The model was sharded after its optimizer had been made."""
+
+    topic = "late sharding"
+
+    def look(self) -> None:  # noqa: D102
         names = self.seen.parameters.names
         if any(p.grad is not None or dtensors.is_dtensor(p) for p in names):
             return
         sharded = (p for module in dtensors.fsdp_modules() for p in module.parameters())
         if {p.shape for p in sharded if p.grad is not None} & {p.shape for p in names}:
-            self.seen.checks.warn(
-                "late sharding",
+            self.warn(
                 "no parameter of this optimizer has a gradient, and those of a sharded model have: "
                 "fully_shard replaces parameters, so this step trains nothing. "
                 + dtensors.OPTIMIZER_LAST,
             )
 
-    def _in_ddp(self) -> None:
+
+class InsideDdp(FirstStep):
+    """A ``DistributedDataParallel`` averages the same gradients."""
+
+    topic = "DDP"
+
+    def look(self) -> None:  # noqa: D102
         if not (distributed.is_available() and distributed.is_initialized()):
             return
         names = self.seen.parameters.names
@@ -107,8 +85,7 @@ class FirstStep(Observer):
             current, ranks = self.seen.model.session, wrapper.process_group.size()
             is_node = current.own_job and ranks == len(current.node_ranks)
             if name is not None and ranks > 1 and not (attached or is_node):
-                self.seen.checks.warn(
-                    "DDP",
+                self.warn(
                     f"two libraries average at once: {name!r} lies in a DistributedDataParallel, "
                     f"which all-reduces every gradient over {ranks} ranks, so gossip saves "
                     "nothing. A trainer that has made this wrapper (transformers.Trainer and "
@@ -118,5 +95,5 @@ class FirstStep(Observer):
                 )
 
 
-OBSERVERS = (CheckedSteps, GradientMarks, LostOverlap, SurplusRounds, FirstStep, SavedParameters)
-"""``CheckedSteps`` comes first, since it advances the clock of all."""
+TORCH_CHECKS = (GradientMarks, ResumedOptimizer, LateSharding, InsideDdp, SavedParameters)
+"""The checks that a model of PyTorch has after those of ``CHECKS``."""

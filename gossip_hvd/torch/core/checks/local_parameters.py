@@ -12,7 +12,7 @@ import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
 from gossip_hvd.adapter.sampling.samples import is_sampled
-from gossip_hvd.torch.core.checks.observers import Observer
+from gossip_hvd.torch.core.checks.observers import TorchCheck
 from gossip_hvd.torch.core.hooks import modules
 
 Tensors = Mapping[str, torch.Tensor]
@@ -47,11 +47,17 @@ def replicate(parameters: Iterable[torch.Tensor]) -> None:
     _replicated.add(parameters)
 
 
-class GradientMarks(Observer):
+class GradientMarks(TorchCheck):
     """Marks the parameters that get gradients beside those of a distributed optimizer."""
 
-    def reduced(self) -> None:  # noqa: D102
-        if is_sampled(self.seen.sampler.count):
+    topic = "gradient marks"
+
+    def start(self) -> bool:
+        """A merge needs the marks, also if the checks are off."""
+        return True
+
+    def on_reduction(self) -> None:  # noqa: D102
+        if is_sampled(self.sampler.count):
             replicas = self.seen.parameters.names
             _replicated.add(replicas)  # The model may have moved since it was wrapped.
             others = (p for one in modules.known() for p in modules.own(one) if p not in replicas)

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 
 from gossip_hvd.failures.children import in_child
-from gossip_hvd.torch.core.checks.observers import Observed, Observer
+from gossip_hvd.torch.core.checks.observers import TorchCheck
 
 FLATTENING = ("_flatten", "_flatten_as_ptr")
 """The names of that function in older and newer versions of safetensors."""
@@ -38,19 +38,23 @@ COMPARED = 256
 _observers: weakref.WeakSet[SavedParameters] = weakref.WeakSet()
 
 
-class SavedParameters(Observer):
+class SavedParameters(TorchCheck):
     """Follows the saves of one optimizer's parameters."""
 
-    def __init__(self, seen: Observed) -> None:
-        super().__init__(seen)
-        if seen.checks.on and seen.sampler.gossips:
+    topic = "saved parameters"
+
+    def start(self) -> bool:
+        """It hears of saves, and needs no event of a step."""
+        if self.checks.on and self.sampler.gossips:
             _follow_saves()
             _observers.add(self)
+        return False
 
     def saving(self, storage: Any) -> None:
         """Tell the check if this storage, which is being written, holds a replica's weights."""
-        check = self.seen.checks.saves
-        if check.is_watching and self._holds_weights(storage) and (line := _line_that_saves()):
+        check = self.checks.saves
+        is_watching = check.is_watching and self._seen() is not None
+        if is_watching and self._holds_weights(storage) and (line := _line_that_saves()):
             check.saved(line, self.seen.model.merging)
 
     def _holds_weights(self, storage: Any) -> bool:

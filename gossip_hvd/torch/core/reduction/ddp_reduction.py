@@ -17,9 +17,10 @@ from gossip_hvd.adapter.model import Model
 from gossip_hvd.torch.core.operations.backend import horovod, watched
 from gossip_hvd.torch.core.operations.dtensors import local
 from gossip_hvd.torch.core.reduction import sparse
+from gossip_hvd.torch.core.reduction.edited_gradients import EditedGradients
 from gossip_hvd.torch.core.reduction.gradients import Bundle, Named
 from gossip_hvd.torch.core.reduction.reducers import Reducers, ReductionOptions
-from gossip_hvd.torch.core.reduction.reduction import Listener, NodeReduction
+from gossip_hvd.torch.core.reduction.reduction import PAUSED, Listener, NodeReduction
 
 
 class DdpReduction(NodeReduction):
@@ -45,6 +46,7 @@ class DdpReduction(NodeReduction):
         self._complete_bundles: set[int] = set()
         self._queue: list[Bundle] | None = None
         self._beside_ddp, self._left_to_ddp = False, set[int]()
+        self._edits = EditedGradients(model)
 
     def forward(self, *, synchronized: bool) -> None:
         """A forward pass begins, outside of ``no_sync`` or inside."""
@@ -83,6 +85,22 @@ class DdpReduction(NodeReduction):
         with super().paused(), self._pause:
             yield
 
+    def synchronize(self, *, again: bool = True) -> None:
+        """See ``NodeReduction``; a script that edits its gradients may have every pass reduced."""
+        if self._defers_passes:
+            is_short = self._done_passes > 0
+            if self._edits.must_reduce_every_pass(self._parameters(), is_short=is_short):
+                self.await_passes(1)
+        super().synchronize(again=again)
+
+    @property
+    def _defers_passes(self) -> bool:
+        """Whether it leaves out averages that DDP would make."""
+        return self.options.as_ddp and self.passes not in (1, PAUSED)
+
+    def _parameters(self) -> Iterator[torch.Tensor]:
+        return (p for bundle in self._bundles for _, p in bundle.members)
+
     def _forget(self) -> None:
         super()._forget()
         self._complete_bundles, self._queue = set(), None
@@ -115,13 +133,15 @@ class DdpReduction(NodeReduction):
             super()._at_end_of_backward()
         finally:
             self._left_to_ddp.clear()
+        if self._defers_passes:
+            self._edits.backward_ended(self._parameters())
 
     def _reduce(self) -> None:
         self._expected = False
         if not self.options.find_unused_parameters:
             super()._reduce()
             return
-        members = [p for bundle in self._bundles for _, p in bundle.members]
+        members = [*self._parameters()]
         mine = [p.grad is not None and not self._following for p in members]  # Zeros are unused.
         used = torch.tensor(mine, dtype=torch.int32, device="cpu")
         model, name = self._model, f"{self._reducers.prefix}.used"

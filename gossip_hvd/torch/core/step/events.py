@@ -21,10 +21,11 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.session import current
 from gossip_hvd.torch.core.checks import mistakes
-from gossip_hvd.torch.core.checks.habits import OBSERVERS
+from gossip_hvd.torch.core.checks.checked_steps import CheckedSteps
+from gossip_hvd.torch.core.checks.habits import TORCH_CHECKS
 from gossip_hvd.torch.core.checks.local_parameters import replicate
 from gossip_hvd.torch.core.checks.merged_weights import weights_to_compare
-from gossip_hvd.torch.core.checks.observers import Observed, Observers
+from gossip_hvd.torch.core.checks.observers import Observed
 from gossip_hvd.torch.core.device.cuda import Streams
 from gossip_hvd.torch.core.hooks.steps import Closure, StepHooks, after_scaled_steps
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer, weakly
@@ -94,11 +95,12 @@ class Training:
             self.parameters,
             self.shadows,
             self.sampler,
-            self.checks,
             rates.response_of,
             rates.trial_of,
         )
-        self._observers = Observers(OBSERVERS, seen)
+        self._checked = CheckedSteps(seen)
+        for kind in TORCH_CHECKS:
+            self.checks.add(kind(self.checks, seen))
         replicate(self.parameters.names)
         self._skipping = False
         self._early: ReadyGradients | None = None  # if the last backward has used it
@@ -128,11 +130,11 @@ class Training:
         """A backward pass begins that ends with a reduction."""
         self.model.reclaim()
         self._script.take_back()
-        self._observers.tell("begins")
+        self._checked.begins()
         self.optimizer.reorder_hooks()
         parameters = self.parameters
         unusual = self.shadows.following or parameters.resting or parameters.changed
-        self._early = self._observers.seen.early = None if unusual else parameters.early
+        self._early = None if unusual else parameters.early
         if self._early:
             parameters.notice_load()  # Later it would discard the round that begins now.
             self._early.begin()
@@ -179,11 +181,11 @@ class Training:
             return
         self._find_leader()
         self._inform_engine()
-        self._observers.tell("reduced_in_node")
+        self._checked.reduced_in_node(self._early.blocked_by if self._early else None)
         self.model.reduced()
         if self._script.share_overflow(is_out_of_data=self.shadows.following) and self._early:
             self._early.note_overflow()
-        self._observers.tell("reduced")
+        self._checked.reduced()
         self.shadows.pending = self.shadows.leader is not None
         iterations.reduced(self.model)
         self._script.hand_to_script()
@@ -193,7 +195,7 @@ class Training:
         model = self.model
         model.reclaim()
         self._refuse_wrong_step(closure)
-        self._observers.tell("called")
+        self.sampler.step_called()
         if closure is None and not self._skipping:
             self._synchronize()
         self._script.take_back()
@@ -205,13 +207,13 @@ class Training:
             model.engine.learn(rates)
         self._rates_before = []
         if not self.parameters.resting:
-            self._observers.tell("before_step")
+            self._checked.before_step()
             if self._early:
                 self._early.before_step()
             self.projections.before_step()
             model.before_step(closure=closure is not None)
             self.parameters.share()
-            self._observers.tell("prepared")
+            self._checked.prepared()
         return None if closure is None else self._synchronizing(closure)
 
     def _after_update(self) -> None:
@@ -221,7 +223,7 @@ class Training:
 
     def after_step(self) -> None:
         """The optimizer has stepped."""
-        self._observers.tell("after_step")
+        self._checked.after_step()
         if self._early:
             self._early.after_step()
         self.reduction.used()
@@ -288,7 +290,7 @@ class Training:
             if not skipping:
                 self._synchronize()
             self._script.take_back()
-            self._observers.tell("after_closure")
+            self._checked.after_closure()
             if self._early:
                 self._early.before_step()
             if self.model.method.needs.lead and not self.parameters.resting:

@@ -1,0 +1,39 @@
+"""Warns of a loop that makes several rounds for each step."""
+
+from __future__ import annotations
+
+from gossip_hvd.adapter.checks.check import Check
+from gossip_hvd.adapter.sampling.hyperparameters import Reading
+from gossip_hvd.advice import either
+
+HABIT = 3
+"""So many steps in a row with several rounds each are the loop's way, not skipped steps."""
+
+
+class SurplusRounds(Check):
+    """Counts on rank 0 the reductions between two steps."""
+
+    topic = "surplus rounds"
+    _rounds = _in_a_row = 0
+
+    def start(self) -> bool:  # noqa: D102
+        return super().start() and self.sampler.exchanges and not self.sampler.session.world.rank
+
+    def on_reduction(self) -> None:  # noqa: D102
+        self._rounds += 1
+
+    def on_step(self, reading: Reading | None) -> None:  # noqa: D102
+        n, self._rounds = self._rounds, 0
+        self._in_a_row = self._in_a_row + 1 if n > 1 else 0
+        if self._in_a_row != HABIT:
+            return
+        remedy = either(
+            horovod=f"pass backward_passes_per_step={n} to DistributedOptimizer; or run the passes "
+            "that need no exchange within optimizer.gossip.no_sync()",
+            attach="run all passes of a step but its last within model.no_sync(), or "
+            "optimizer.gossip.no_sync()",
+        )
+        self.warn(
+            f"{n} backward passes for one optimizer.step() make {n} rounds, so a step sends "
+            f"{n} times the bytes. To accumulate gradients, {remedy}."
+        )
