@@ -155,6 +155,61 @@ FAULTS = {
         'gossip.begin_at(state["gossip"][name]["round"])',
         "adapters/torch/test_torch_released.py",
     ),
+    # In the checks, and in what is known of the optimizer.
+    "samples-become-rare": Fault(
+        "adapter/sampling/gathering.py",
+        "PERIOD if sampler.chooses_method else RAREST",
+        "RAREST",
+        "adapters/torch/test_torch_auto_checks.py",
+    ),
+    "samples-restart-at-join": Fault(
+        "adapter/sampling/gathering.py",
+        "(sampler.rounds + 1) % period",
+        "sampler.count % period",
+        "adapters/torch/test_torch_auto_checks.py",
+    ),
+    "host-steps-are-sampled": Fault(
+        "adapter/sampling/gathering.py",
+        " or sampler.hides_own_gradient:",
+        ":",
+        "adapters/torch/test_torch_auto_checks.py",
+    ),
+    "old-samples-hide-skew": Fault(
+        "adapter/checks/data_skew.py",
+        "Limits(10, 0.1, 4.5)",
+        "Limits(WINDOW, 0.1, 4.5)",
+        "adapters/shared/test_data_skew.py",
+    ),
+    "verdict-ignores-other-checks": Fault(
+        "adapter/checks/data_skew.py",
+        "found.is_shuffled and not others_object",
+        "found.is_shuffled",
+        "adapters/torch/test_torch_auto_checks.py",
+    ),
+    "rare-rows-retire": Fault(
+        "adapter/checks/rare_rows.py",
+        "self.is_undecided or is_time",
+        "self.is_undecided",
+        "adapters/torch/test_torch_auto_checks.py",
+    ),
+    "failed-check-allows-gossip": Fault(
+        "adapter/sampling/sampler.py",
+        "if subscriber.guards_gossip and",
+        "if not subscriber.guards_gossip and",
+        "adapters/torch/test_torch_auto_checks.py",
+    ),
+    "every-optimizer-is-alike": Fault(
+        "adapter/optimizer_facts.py",
+        "ALIKE = 0.002",
+        "ALIKE = 2.0",
+        "adapters/torch/test_torch_optimizer_facts.py",
+    ),
+    "history-is-taken-for-granted": Fault(
+        "adapter/optimizer_facts.py",
+        "return rule, matches.get(rule, False)",
+        "return rule, True",
+        "adapters/torch/test_torch_optimizer_facts.py",
+    ),
 }
 
 
