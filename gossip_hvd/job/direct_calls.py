@@ -11,10 +11,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from types import FrameType
 from typing import Any
 
 from gossip_hvd import messages
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.context import Session
 from gossip_hvd.job.host_span import RestartedHorovod
 
@@ -29,11 +31,12 @@ def node_set_of(hvd: Any, ranks: Sequence[int] = (), number: int = 0) -> Any:
     """
 
     class NodeSet(hvd.ProcessSet):  # type: ignore[misc]
-        on_use: Callable[[], None] = staticmethod(lambda: None)  # hears who asks for its number
+        listeners: tuple[Callable[[], None], ...] = ()  # are called when its number is read
 
         @property
         def process_set_id(self) -> int:
-            self.on_use()
+            for listener in self.listeners:
+                listener()
             return self._number
 
         @process_set_id.setter
@@ -58,6 +61,9 @@ def watch_direct_calls(session: Session, framework: str, hvd: Any) -> None:
     """Until ``shutdown``, let rank 0 name each function of this Horovod that the program calls."""
     watcher = session.closers.setdefault("direct calls", _Watcher(session, hvd.global_process_set))
     assert isinstance(watcher, _Watcher)
+    span, node_set = session.host_spans.get(framework), session.process_sets[framework]
+    if isinstance(span, RestartedHorovod) and node_set is not None:
+        node_set.listeners += (partial(_check_broadcast, span),)
     numbers = ["rank", "size", "cross_rank", "cross_size"]
     if hvd.local_size() != session.world.local_size:
         numbers += ["local_rank", "local_size"]
@@ -68,6 +74,29 @@ def watch_direct_calls(session: Session, framework: str, hvd: Any) -> None:
     else:
         for name in ("join", *(n for n in numbers if "cross" not in n)):
             watcher.wrap(hvd.mpi_ops.MPI_LIB, f"horovod_{name}")
+
+
+def _check_broadcast(span: RestartedHorovod) -> None:
+    """Keep Horovod inside the node for a program that gives it roots as ranks of the node.
+
+    Raises:
+        ConfigError: if it spans all ranks already, so that such a root would be another rank.
+    """
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_code.co_name == "process_set_id":
+        frame = frame.f_back
+    if frame is None or "broadcast" not in frame.f_code.co_name:
+        return
+    inside, program = _callers(frame)
+    if not inside or _package(inside[-1].f_back) == "gossip_hvd":
+        return
+    if span.is_wide:
+        raise ConfigError(
+            f"{_place(program)} calls Horovod's own {_name(inside[-1])} for the node, whose ranks "
+            "Horovod numbers differently while method='auto' uses its all-reduce. Take it from "
+            "gossip_hvd instead, with the root's hvd.rank()."
+        )
+    span.is_pinned = True
 
 
 class _Watcher:

@@ -32,7 +32,7 @@ def watch_graphs_of_the_node() -> None:
             graph = outer
         span.graphs.add(graph)
 
-    node_set.on_use = note_graph
+    node_set.listeners += (note_graph,)
 
 
 def devices_of(variables: Sequence[Any]) -> Devices:

@@ -134,8 +134,9 @@ def attach(
         current.process_sets["torch"] = torchrun.own_set(current.cluster.nodes)
         current.host_spans.pop("torch", None)
         if settled.is_auto_method and current.may_use_host:
-            size = current.world.size
-            all_ranks = torchrun.own_set([range(size)])
+            size, on_cpu = current.world.size, any(p.is_cpu for _, p in named)
+            for_cpu = any(gather_values(current.world, on_cpu, "attach"))
+            all_ranks = torchrun.own_set([range(size)], for_cpu=for_cpu)
             current.host_spans["torch"] = HostSpan("torch.distributed", all_ranks, size)
         if len(current.cluster.flat.nodes) > len(current.cluster.nodes) and any(
             dtensors.is_dtensor(p) for _, p in named

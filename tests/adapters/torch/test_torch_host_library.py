@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import os
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import horovod.torch as horovod
@@ -13,12 +14,16 @@ import torch
 from rank import Rank
 from ranks import Job, on_ranks
 from scripted import scripted
+from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.adapter.host_reduction import MOST_REFUSALS
+from gossip_hvd.adapter.host_reduction import MOST_REFUSALS, Devices
+from gossip_hvd.buffer.device import Event
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import host_span, session
+from gossip_hvd.torch.core.device import cuda
+from gossip_hvd.torch.core.reduction.host_library import HostWait
 from gossip_hvd.tuning.config import HostLibrary
 
 pytestmark = pytest.mark.large_model
@@ -158,6 +163,23 @@ def test_a_restored_job_goes_on_with_the_span_of_its_method(me: Rank) -> None:
 
 
 @on_ranks([UNEQUAL])
+def test_a_checkpoint_of_horovods_steps_resumes_with_any_all_reduce(me: Rank) -> None:
+    folder = me.new_store_url().removeprefix("file://")
+    with scripted({1: "host"}):
+        first = Run(me).train(3)
+        hvd.save_checkpoint(folder, model=first.model, optimizer=first.optimizer)
+    for method in ("auto", "allreduce"):
+        with scripted({4: "host"}):
+            run = Run(me, method=method)
+            hvd.restore(folder, model=run.model, optimizer=run.optimizer)
+            run.control.load_state_dict(first.control.state_dict())
+            run.train(3)
+        assert run.gossip.round == 6
+        assert run.by_host[-1] == (method == "auto")
+        assert run.error < 1e-6
+
+
+@on_ranks([UNEQUAL])
 def test_the_node_keeps_its_set_for_other_optimizers_and_the_script(me: Rank) -> None:
     node, ranks = hvd.node_process_set(), me.nodes[me.node]
     own = torch.tensor([float(me.rank)])
@@ -189,6 +211,8 @@ def test_sync_batch_norm_and_roots_mean_the_same_in_the_worlds_horovod(me: Rank)
     assert hvd.broadcast(torch.tensor(me.rank), last, process_set=node) == last
     direct = horovod.allreduce(torch.tensor(me.rank), op=hvd.Sum, process_set=node)
     assert direct == sum(me.nodes[me.node])
+    with pytest.raises(ConfigError, match=r"host_library.py:\d+ calls Horovod's own broadcast for"):
+        horovod.broadcast(torch.ones(1), 0, process_set=node)
     assert run.error < 1e-6
 
 
@@ -229,7 +253,7 @@ def test_a_horovod_that_lacks_ranks_is_an_error(me: Rank) -> None:
 @on_ranks([Job(2), UNEQUAL, Job(3, "world", 2)])
 def test_ranks_that_have_joined_count_as_zeros(me: Rank) -> None:
     steps = [7, 3, 5][: me.size]
-    with scripted({1: "allreduce", 4: "host"}):
+    with scripted({1: "allreduce", 4: "host"}), warned(me):
         run = Run(me)
         for step in range(steps[me.rank]):
             run.optimizer.zero_grad()
@@ -241,6 +265,84 @@ def test_ranks_that_have_joined_count_as_zeros(me: Rank) -> None:
         assert run.error < 1e-6
         assert run.train(2).by_host == [True, True]
     assert run.error < 1e-6
+
+
+@on_ranks([UNEQUAL])
+def test_two_optimizers_of_one_backward_change_in_different_rounds(me: Rank) -> None:
+    with scripted({1: "host", 4: "allreduce"}):
+        older, younger = Run(me).train(2), Run(me, op=hvd.Sum)
+        older.optimizer.zero_grad()
+        spans = []
+        for step in range(6):
+            (older.model(step + 2, me.rank) + younger.model(step, me.rank)).backward()
+            for run, number in ((older, step + 2), (younger, step)):
+                run.optimizer.step()
+                run.optimizer.zero_grad()
+                run.step_control(number, range(me.size))
+            spans.append(spans_all_ranks())
+    assert spans == [True] * 3 + [False] * 3
+    assert max(older.error, younger.error) < 1e-6
+
+
+@on_ranks([Job(2)])
+def test_an_elastic_restore_goes_on_as_one_process(me: Rank) -> None:
+    with scripted({1: "host", 3: "gossip", 5: "host"}):
+        run = Run(me).train(2)
+        state = hvd.elastic.TorchState(run.model, run.optimizer)
+        state.commit()
+        committed = copy.deepcopy(run.control.state_dict())
+        run.train(3)
+        state.restore()
+        run.control.load_state_dict(committed)
+        run.train(3)
+    assert run.by_host[-2:] == [True, True]
+    assert run.error < 1e-6
+
+
+@on_ranks([Job(2)])
+def test_replicas_that_drift_apart_are_still_named(me: Rank) -> None:
+    with scripted({1: "host"}):
+        run = Run(me).train(4)
+        run.model.layers[0].bias.data += 0.01 * me.rank
+        with warned(me, "ranks 0 and 1", "still have different weights"):
+            assert all(run.train(20).by_host[1:])
+
+
+@on_ranks([UNEQUAL])
+def test_it_cannot_serve_unlike_devices_or_nodes_that_share_a_gpu(me: Rank) -> None:
+    def fit(kinds, gpus):
+        devices = Devices.of([(kinds[me.rank], me.rank)], [gpus[me.rank]])
+        return devices.fit_all_ranks(session.current())
+
+    assert fit(["cuda"] * 3, "abc")
+    assert not fit(["cuda"] * 3, "aba")
+    assert not fit(["cuda", "cuda", "cpu"], "abc")
+
+
+@on_ranks([Job(2)], bare=True)
+def test_it_cannot_serve_an_emulated_link(me: Rank) -> None:
+    with mock.patch.dict(os.environ, GOSSIP_HVD_EMULATE_LINK="10Gbit"):
+        hvd.init()
+        run = Run(me).train(2)
+    assert run.library is None
+    assert run.error < 1e-6
+
+
+def test_on_a_gpu_the_wait_is_that_of_the_last_complete_step() -> None:
+    marks, reached = iter([0, 5, 20, 27, 40, 49]), [0]
+
+    def here(work):
+        at = next(marks)
+        stamp = SimpleNamespace(at=at, elapsed_time=lambda end: end.at - at)
+        return Event(lambda: at <= reached[0], pytest.fail, [work()], stamp)
+
+    device, wait, found = torch.device("cuda", 0), HostWait(), []
+    with mock.patch.object(cuda, "streams_of", lambda d: SimpleNamespace(device=d, here=here)):
+        for milliseconds in (0, 10, 50):
+            reached[0] = milliseconds
+            wait.start(device)
+            found.append(wait.stop())
+    assert found == [None, 0.005, 0.009]
 
 
 @on_ranks([Job(2)], bare=True)

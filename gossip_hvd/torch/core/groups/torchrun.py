@@ -211,11 +211,15 @@ class Ranks(NamedTuple):
         return len(self.ranks)
 
 
-def own_set(sets: Iterable[Sequence[int]]) -> Ranks | None:
-    """Make a process group of each set; returns this rank's, unless it is alone. All must call."""
+def own_set(sets: Iterable[Sequence[int]], *, for_cpu: bool = True) -> Ranks | None:
+    """Make a process group of each set; returns this rank's, unless it is alone. All must call.
+
+    Unless it is ``for_cpu``, it gets no gloo beside NCCL: gloo may not reach other machines.
+    """
+    backend = _backends() if for_cpu and dist.is_initialized() else None
     shared = [ranks for ranks in in_default_group(sets) if len(ranks) > 1]
     made = [
-        Ranks(ranks, dist.new_group(ranks, backend=_backends(), **inherited_timeout()))
+        Ranks(ranks, dist.new_group(ranks, backend=backend, **inherited_timeout()))
         for ranks in shared
     ]
     return next((one for one in made if dist.get_rank() in one.ranks), None)
@@ -223,6 +227,18 @@ def own_set(sets: Iterable[Sequence[int]]) -> Ranks | None:
 
 Handle = tuple[Any, Callable[[], Any]]
 """The work of ``torch.distributed``, and what gives the result after it."""
+
+
+def _joined(views: Sequence[torch.Tensor], divisor: int) -> torch.Tensor:
+    """Return flat tensors as one, divided; a single one is divided in place."""
+    if divisor > 1 and len(views) > 1 and views[0].is_cpu:  # A GPU would need many more kernels.
+        sizes = [*map(torch.numel, views)]
+        flat = views[0].new_empty(sum(sizes))
+        for view, part in zip(views, torch.split(flat, sizes), strict=True):
+            torch.div(view, divisor, out=part)
+        return flat
+    flat = torch.cat([*views]) if len(views) > 1 else views[0]
+    return flat.div_(divisor) if divisor > 1 else flat
 
 
 class Backend:
@@ -260,9 +276,8 @@ class Backend:
         self, tensors: Sequence[torch.Tensor], op: str, process_set: Ranks, **_: object
     ) -> Handle:
         views = [tensor if tensor.ndim == 1 else tensor.view(-1) for tensor in tensors]
-        flat = torch.cat(views) if len(views) > 1 else views[0]
-        if op == self.Average:  # Before the sum, as DDP does: 16 bits may overflow.
-            flat.div_(process_set.size())
+        # It divides before the sum, as DDP does: 16 bits may overflow.
+        flat = _joined(views, process_set.size() if op == self.Average else 1)
 
         def finish() -> None:
             if len(views) > 1:

@@ -476,7 +476,9 @@ class NodeReduction:
             return None
         known = {key: sparse.DENSE + dims for key, dims in self._sparse.items()}
         mine = [known.get(id(p)) or sparse.kind_of(p.grad) for _, p in asked]
-        kinds = torch.tensor(mine, dtype=torch.int32, device="cpu")
+        # NCCL alone may join all ranks of ``torch.distributed``.
+        device = asked[0][1].device if self._host and self.options.as_ddp else "cpu"
+        kinds = on_supported_device(torch.tensor(mine, dtype=torch.int32, device=device))
         how = {"op": hvd.Max, "process_set": self._process_set}
         return (
             asked,
