@@ -23,7 +23,7 @@ pytestmark = pytest.mark.oldest
 
 SINGLE, UNEQUAL = Job(2, adapter="tensorflow"), Job(3, "node", 2, "tensorflow")
 ON_TORCH = [] if KERAS_2 else [Job(3, "node", 2, "keras-torch")]
-TO_AND_FRO = {1: "host", 3: "allreduce", 5: "host"}
+TO_AND_FRO = {0: "host", 1: "host", 3: "allreduce", 5: "host"}
 ROWS, WIDTH, RATE = 4, 192, 5.0
 
 
@@ -35,7 +35,7 @@ def samples(rank, step):
 class Run:
     """A table of rows and two matrices with SGD; its control is NumPy, with all ranks' samples."""
 
-    def __init__(self, me, *, in_one_call=1, **options):
+    def __init__(self, me, *, compiled=None, **options):
         keras.utils.set_random_seed(0)
         dense = (keras.layers.Dense(WIDTH, use_bias=False) for _ in range(2))
         rows = keras.Input((), dtype="int32"), keras.layers.Embedding(20, WIDTH)
@@ -44,7 +44,7 @@ class Run:
         rate = RATE if options.get("op") == hvd.Sum else RATE * me.size
         options = {"method": "auto", **options}
         optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(rate), **options)
-        self.model.compile(optimizer, "mse", steps_per_execution=in_one_call)
+        self.model.compile(optimizer, "mse", **(compiled or {}))
         self.gossip = optimizer.gossip
 
     def train(self, steps):
@@ -108,7 +108,7 @@ def test_one_step_function_trains_as_one_process(me: Rank) -> None:
     in_one_call = 1 if me.job.adapter == "keras-torch" else 4
     options = {"op": hvd.Sum, "groups": 2} if me.job.scope == "world" else {}
     with scripted(TO_AND_FRO), warned(me):
-        run = Run(me, in_one_call=in_one_call, **options)
+        run = Run(me, compiled={"steps_per_execution": in_one_call}, **options)
         with HostRounds(lambda: run.gossip.engine) as host:
             sent = run.train(8).gossip.engine.record.bytes_sent
             run.train(4)
@@ -116,6 +116,25 @@ def test_one_step_function_trains_as_one_process(me: Rank) -> None:
     assert run.gossip.engine.record.bytes_sent - sent < 1000
     assert run.error < 1e-6
     assert run.is_equal_everywhere
+
+
+@on_ranks([SINGLE])
+def test_accumulated_eager_and_compiled_steps_are_those_of_the_exact_all_reduce(me: Rank) -> None:
+    cases = [
+        ({"backward_passes_per_step": 2}, {}),
+        ({"gradient_predivide_factor": 4.0}, {"run_eagerly": True}),
+        ({"sparse_as_dense": True}, {"jit_compile": True}),
+    ]
+    for options, compiled in cases:
+        passes = options.get("backward_passes_per_step", 1)
+        exact = Run(me, compiled=compiled, method="allreduce", **options).train(6 * passes)
+        with scripted(TO_AND_FRO):
+            run = Run(me, compiled=compiled, **options)
+            with HostRounds(lambda run=run: run.gossip.engine) as host:
+                run.train(6 * passes)
+        assert host.numbers == [1, 2, 5], options
+        run.control = exact.model.get_weights()
+        assert run.error < 1e-6, options
 
 
 @on_ranks([UNEQUAL, *ON_TORCH])

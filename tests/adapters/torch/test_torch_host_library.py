@@ -29,7 +29,7 @@ from gossip_hvd.tuning.config import HostLibrary
 pytestmark = pytest.mark.large_model
 
 UNEQUAL = Job(3, "node", 2)
-TO_AND_FRO = {1: "host", 4: "allreduce", 6: "host"}
+TO_AND_FRO = {0: "host", 1: "host", 4: "allreduce", 6: "host"}
 
 
 class Net(torch.nn.Module):
