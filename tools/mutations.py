@@ -210,6 +210,91 @@ FAULTS = {
         "return rule, True",
         "adapters/torch/test_torch_optimizer_facts.py",
     ),
+    # In the merge, in skipped steps, and in what only one test reaches.
+    "merge-after-gossip-is-late": Fault(
+        "engine/weights/equal_replicas.py",
+        "has_skipped = has_gossiped and not is_in_step",
+        "has_skipped = has_gossiped",
+        "adapters/torch/test_torch_auto_habits.py",
+    ),
+    "merge-forgets-the-weights": Fault(
+        "engine/engine.py",
+        "if self.replicas.weights_differ:",
+        "if not self.replicas.weights_differ:",
+        "adapters/torch/test_torch_auto_habits.py",
+    ),
+    "merge-forgets-the-state": Fault(
+        "engine/weights/optimizer_state.py",
+        "if not spread.any():",
+        "if spread.any():",
+        "adapters/torch/test_torch_auto_habits.py",
+    ),
+    "merge-forgets-the-loss-scale": Fault(
+        "torch/core/step/merged_state.py",
+        "scaler.load_state_dict(state)",
+        "pass",
+        "adapters/torch/test_torch_auto_habits.py",
+    ),
+    "restore-leaves-replicas-apart": Fault(
+        "adapter/elastic.py",
+        "model.engine.replicas.suspect()",
+        "model.engine.replicas.restart()",
+        "adapters/torch/test_torch_auto_habits.py",
+    ),
+    "new-optimizer-leaves-replicas-apart": Fault(
+        "adapter/model.py",
+        "may_differ=self.session.replicas.apart",
+        "may_differ=False",
+        "adapters/torch/test_torch_auto_habits.py",
+    ),
+    "samples-always-look-equal": Fault(
+        "engine/weights/equal_replicas.py",
+        "ROUNDING = 4e-6",
+        "ROUNDING = 4e6",
+        "adapters/torch/test_torch_auto_habits.py",
+    ),
+    "no-script-reads-its-gradients": Fault(
+        "torch/core/hooks/gradient_reads.py",
+        "watcher.has_read = True",
+        "pass",
+        "adapters/torch/test_torch_auto_habits.py",
+    ),
+    "every-script-votes": Fault(
+        "engine/finite_vote.py",
+        "self.is_on |= bool(votes[-1])",
+        "self.is_on = True",
+        "adapters/torch/test_torch_auto_habits.py",
+    ),
+    "skipped-steps-go-unnoticed": Fault(
+        "adapter/skip_rate.py",
+        "EXCESS = 3",
+        "EXCESS = 300",
+        "adapters/torch/test_torch_auto_habits.py",
+    ),
+    "keras-keeps-its-overflow": Fault(
+        "tensorflow/keras/skipping.py",
+        "lambda: skipping.is_bad",
+        "lambda: False",
+        "adapters/tensorflow/test_keras_auto_habits.py",
+    ),
+    "keras-gossips-with-factored-state": Fault(
+        "tensorflow/keras/merged_state.py",
+        '"float" in dtype and shape in shapes',
+        '"float" in dtype',
+        "adapters/tensorflow/test_keras_auto_habits.py",
+    ),
+    "false-option-is-not-saved": Fault(
+        "tensorflow/keras/saved_arguments.py",
+        "in arguments.items() if value is not None}",
+        "in arguments.items() if value}",
+        "adapters/tensorflow/test_keras_auto_habits.py",
+    ),
+    "fused-mean-ignores-sites": Fault(
+        "engine/arithmetic/means.py",
+        " and not box.spec.plan.stages[0].shares",
+        "",
+        "methods/test_methods_sites.py",
+    ),
 }
 
 

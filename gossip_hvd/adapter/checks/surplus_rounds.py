@@ -24,7 +24,9 @@ class SurplusRounds(Check):
 
     def on_step(self, reading: Reading | None) -> None:  # noqa: D102
         n, self._rounds = self._rounds, 0
-        self._in_a_row = self._in_a_row + 1 if n > 1 else 0
+        # A loop's way shows under all-reduce; what auto's gossip adds to it are skipped steps.
+        may_be_skips = self.sampler.chooses_method and not self.sampler.all_reduces
+        self._in_a_row = self._in_a_row + 1 if n > 1 and not may_be_skips else 0
         if self._in_a_row != HABIT:
             return
         remedy = either(
