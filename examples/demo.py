@@ -138,7 +138,7 @@ def follow(progress: Progress, line: str) -> None:
     """Count the epochs in a line of the job's output, and show what the job has chosen."""
     if epoch := re.search(r"epoch +\d+ of .*, ([\d.]+) s", line):
         advance(progress, seconds=epoch[1])
-    elif "auto has chosen" in line:
+    elif "method='auto' uses" in line:
         progress.console.print(line.strip(), markup=False, highlight=False)
 
 

@@ -52,13 +52,13 @@ class Band(NamedTuple):
 BANDS = {
     "allreduce": Band(
         0.3,
-        "the exact all-reduce",
-        "Horovod or DDP, unless machines are late",
+        "Horovod's all-reduce, or that of `torch.distributed`",
+        "nothing, unless machines are late",
     ),
     "accurate": Band(
         1.5,
-        "the exact all-reduce, or the all-reduce in 7 bits",
-        '`recipe="accurate"`, for a large model',
+        "the same in fp16, or our all-reduce in 7 bits",
+        "nothing",
     ),
     "int4": Band(3, "the all-reduce in 7 or 4 bits", 'gossip with `recipe="auto"`, by a little'),
     "sparse": Band(

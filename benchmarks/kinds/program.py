@@ -21,7 +21,7 @@ import torch
 
 from benchmarks.kinds.cases import KINDS, STEPS, is_missing, on_link
 from benchmarks.kinds.jobs import JOBS, Job
-from benchmarks.kinds.seconds import choices_by_step
+from benchmarks.kinds.seconds import choices_by_step, name_of
 from benchmarks.papers.cases import Case, Run, Runs, read_runs, store_run
 from benchmarks.papers.entrants import AUTO_METHOD, BARE, ENTRANTS, REPLAYED
 from benchmarks.papers.program import RANK, SIZE, distributed, set_links
@@ -79,7 +79,9 @@ def train(library: Any, case: Case) -> Run:
     gossip: Any = getattr(optimizer, "gossip", None)
     for step in range(case.steps):
         optimizer.param_groups[0]["lr"] = job.rate * job.rate_factor((step + 0.5) / length)
-        choices.append(f"{gossip._model.engine.tuner.state.present}" if gossip else case.entrant)
+        choices.append(
+            name_of(gossip._model.engine.tuner.state.present) if gossip else case.entrant
+        )
         optimizer.zero_grad()
         stretch.begin_step(case.sleep)
         loss = job(*job.batch(job.rows, generator))
@@ -109,7 +111,7 @@ def replaying(runs: Runs, case: Case) -> AbstractContextManager[Any]:
     from benchmarks.kinds.replay import ReplayingTuner  # Horovod's ranks import none of ours.
 
     tuner = partial(ReplayingTuner, choices_by_step(runs[on_link(AUTO_METHOD, case.task)]))
-    return mock.patch("gossip_hvd.adapter.engine_factory.MethodTuner", tuner)
+    return mock.patch("gossip_hvd.adapter.engine_factory.Tuner", tuner)
 
 
 def main(cases: list[list[Any]], file: str, about: dict[str, str]) -> None:

@@ -6,22 +6,20 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from benchmarks.kinds.cases import SLEEP
-from gossip_hvd.engine.autotune.method_tuner import MethodTuner
+from benchmarks.kinds.seconds import name_of
+from gossip_hvd.engine.autotune.tuner import Tuner
 from gossip_hvd.engine.progress import Steps
-from gossip_hvd.tuning.link_policy import TRIAL, postponed
-from gossip_hvd.tuning.measurements import RecentSteps
+from gossip_hvd.tuning.policy import TRIAL, Review
 
 
-class ReplayingTuner(MethodTuner):
-    """Takes its decisions from a list, in place of timing the link.
+class ReplayingTuner(Tuner):
+    """Takes its decisions from a list, in place of timing its steps.
 
-    The checks of the data stay real. While they do not allow gossip, the job has the last
-    all-reduce of the list.
+    The checks stay real. While they do not allow a choice, the job has the last one that they do.
 
     Args:
         choices: the options of each round, as text; the last ones hold from then on.
-        arguments, options: those of ``MethodTuner``.
+        arguments, options: those of ``Tuner``.
     """
 
     def __init__(self, choices: Sequence[str], *arguments: Any, **options: Any) -> None:
@@ -30,16 +28,14 @@ class ReplayingTuner(MethodTuner):
 
     def _after_round(self, number: int) -> Steps:
         if len({*self._choices[number : number + 2]}) > 1:
-            self._rounds_to_review = 1
+            self._rounds_to_review = 0
         yield from super()._after_round(number)
 
-    def _decide(self, steps: RecentSteps, *, is_early: bool) -> Steps:
-        candidates = {f"{one}": one for one in self.state.candidates}
+    def _decide(self, review: Review) -> Steps:
+        candidates, evidence = {name_of(one): one for one in self.state.candidates}, review.evidence
+        may_gossip = evidence.is_shuffled and not evidence.forbids_gossip
         so_far = [candidates[text] for text in self._choices[: self.rounds.number + 1]]
-        wanted = [one for one in so_far if one.method or self._may_gossip][-1]
-        changes = wanted != self.state.present
-        state = replace(self.state, chosen=wanted)
-        if self.rounds.number >= TRIAL:  # An early review does not lengthen the intervals.
-            state = postponed(state, SLEEP)
-        yield from self._enter(state)
-        self._rounds_to_review = TRIAL if changes else self.state.rounds_to_review
+        allowed = [one for one in so_far if one.method or may_gossip]
+        wanted = [one for one in allowed if one.method not in evidence.ruled_out][-1]
+        state = replace(self.state, present=wanted, warm_up=0, rounds_to_review=TRIAL)
+        yield from self._enter(replace(state, is_first_look=True))

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from statistics import fmean
+from typing import Any
 
 from benchmarks.papers.cases import Run
 
 SETTLING = 8
 """After a change of options, so many steps still have checks and a review of that change."""
+
+
+def name_of(config: Any) -> str:
+    """Return the text under which a run stores a candidate of ``method="auto"``."""
+    return f"{config.method if config.is_host else config}"
 
 
 def choices_by_step(run: Run) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -14,10 +15,9 @@ from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.compiled import compile_ahead
 from gossip_hvd.buffer.layout import Layout, bucket_bytes
 from gossip_hvd.buffer.memory import Memory
-from gossip_hvd.engine.autotune.link_tuner import LinkTuner
-from gossip_hvd.engine.autotune.method_tuner import MethodTuner
+from gossip_hvd.engine.autotune.model_group import JobTuners
 from gossip_hvd.engine.autotune.ratio_tuner import RatioTuner
-from gossip_hvd.engine.autotune.tuner import JobTuners, Tuner
+from gossip_hvd.engine.autotune.tuner import AutoOptions, Tuner
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flights.backward import why_it_blocks
 from gossip_hvd.engine.progress import ThreadProgress
@@ -32,9 +32,11 @@ from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.recorder import Recorder
 from gossip_hvd.tuning.config import ExchangeConfig, HostLibrary
+from gossip_hvd.tuning.messages import METHOD_AUTO, RECIPE_AUTO
 from gossip_hvd.tuning.steps_needed import OptimizerKind
 
-_tuners = JobTuners()
+_tuners: JobTuners[Tuner] = JobTuners()
+_numbers = itertools.count()
 
 
 class GossipSupport(NamedTuple):
@@ -77,6 +79,7 @@ class EngineFactory:
         self._session, self._method, self._options = current, method, options
         self._arguments, self._record = arguments, record
         self._sharded, self._corrected_model = sharded, corrected_model
+        self._number = next(_numbers)
         self._new_engine = current.add_model(method, options.nan_policy)
         self.facts = OptimizerFacts()
         self._tuners: weakref.WeakSet[Tuner] = weakref.WeakSet()
@@ -140,7 +143,7 @@ class EngineFactory:
                 drift_correction=options.drift_rules_on(len(cluster.nodes)),
             )
 
-        tuner = choose_tuner(method, options, self._optimizer_kind, self._why_no_merge, support)
+        tuner = self._new_tuner(support)
         self._tuners.add(tuner)
         if tuner.changes_options and not self._session.roster.stays_alone:
             compile_ahead()
@@ -162,6 +165,34 @@ class EngineFactory:
         if progress is not None:
             weakref.finalize(engine, progress.retire).atexit = False
         return engine
+
+    def _new_tuner(self, support: GossipSupport) -> Tuner:
+        """Return the tuner for the options that are ``"auto"``; without any, it only measures."""
+        method, options = self._method, self._options
+        say = partial(messages.inform, "auto", where="rank_0")
+        common: dict[str, Any] = {"optimizer": self._optimizer_kind, "job": _tuners}
+        if method.needs.shared and AUTO in method.options().values():
+            return Tuner(ratio=RatioTuner(say), **common)
+        asked = ExchangeConfig(
+            plain_name(options.timing),
+            options.wire_dtype,
+            segments=AUTO if options.auto_segments else None,
+            method=AUTO if options.is_auto_method else None,
+        )
+        if AUTO not in asked or method.reduces_late(of_method(asked.timing)):
+            return Tuner(**common)
+        auto = AutoOptions(
+            method,
+            asked,
+            say,
+            _typed(options, asked),
+            times_peers=options.is_auto_recipe,
+            why_no_merge=self._why_no_merge,
+            gossip_overlaps=support.overlaps or not options.is_auto_method,
+            host=support.host,
+            number=self._number,
+        )
+        return Tuner(auto, **common)
 
     def _needs_thread(self) -> bool:
         """Return whether messages travel while the program computes, with no hooks to poll them."""
@@ -185,23 +216,8 @@ class EngineFactory:
             messages.warn(f"options: {sentence}", sentence, once=True)
 
 
-def choose_tuner(
-    method: Method,
-    options: EngineOptions,
-    optimizer: OptimizerKind,
-    why_no_merge: Callable[[], str],
-    support: GossipSupport,
-) -> Tuner:
-    """Return the tuner for the options that are ``"auto"``; without any, it only measures."""
-    say = partial(messages.inform, "auto", where="rank_0")
-    common: dict[str, Any] = {"given": options.given, "optimizer": optimizer, "job": _tuners}
-    if method.needs.shared and AUTO in method.options().values():
-        return RatioTuner(say, **common)
-    segments = AUTO if options.auto_segments else None
-    asked = ExchangeConfig(plain_name(options.timing), options.wire_dtype, segments)
-    if options.is_auto_method:
-        common |= {"why_no_merge": why_no_merge, "gossip_overlaps": support.overlaps}
-        return MethodTuner(method, asked._replace(method=AUTO), say, **common)
-    if AUTO in asked and not method.reduces_late(of_method(asked.timing)):
-        return LinkTuner(method, asked, say, times_peers=options.is_auto_recipe, **common)
-    return Tuner(**common)
+def _typed(options: EngineOptions, asked: ExchangeConfig) -> str:
+    """Return the arguments by which the program has left choices to the job."""
+    if options.is_auto_recipe:
+        return METHOD_AUTO if options.is_auto_method else RECIPE_AUTO
+    return ", ".join(f"{name}='auto'" for name, value in asked._asdict().items() if value == AUTO)

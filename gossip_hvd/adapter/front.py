@@ -21,6 +21,7 @@ from gossip_hvd.errors import CheckpointError
 from gossip_hvd.job.agreement import Gatherer, gather_values, require_agreement
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
+from gossip_hvd.tuning.messages import MeasuredChoice
 
 
 class Gossip(Rounds):
@@ -37,6 +38,21 @@ class Gossip(Rounds):
     def method(self) -> Method:
         """How the nodes train together; with ``method="auto"``, what the job has chosen."""
         return self._model.present_method
+
+    @property
+    def choice(self) -> MeasuredChoice | None:
+        """What ``method="auto"`` or ``recipe="auto"`` has measured and kept, as the job prints it.
+
+        It is equal on all ranks. It is None until the first trials have ended, and with fixed
+        options; during later trials it is the last result.
+
+        Example:
+            >>> def speedup(optimizer):
+            ...     choice = optimizer.gossip.choice
+            ...     if choice and choice.baseline_step:
+            ...         print(f"{choice.exchange}: {choice.baseline_step / choice.step:.2f}")
+        """
+        return self._model.engine.tuner.choice
 
     @property
     def options(self) -> EngineOptions:

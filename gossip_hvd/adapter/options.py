@@ -37,7 +37,7 @@ NOTHING_TO_CHOOSE = (
     "wire_dtype nor segments to choose."
 )
 BEGINS_WITH_ALL_REDUCE = (
-    "It begins with all-reduce, and gossips only if that should reach the same loss sooner."
+    "It begins with an exact all-reduce, and keeps only what it measures to be faster."
 )
 
 Timing = Literal["backward", "blocking", "delayed", "auto", "atc", "awc"]
@@ -53,8 +53,9 @@ WireDtype = Literal[
 SHARED_OPTIONS = """\
 method: how nodes train together: ``"crossover"``, ``"gossip"``, ``"allreduce"``, the name of
     another method, or a ``Method``. By default ``GOSSIP_HVD_METHOD``, else ``"crossover"``.
-    With ``"auto"`` the job takes the exact all-reduce, a quantized one or gossip, whichever
-    should reach Horovod's loss soonest. That implies ``recipe="auto"`` and ``lr_correction``.
+    With ``"auto"`` the job begins with Horovod's own all-reduce, or that of ``torch.distributed``.
+    It tries fewer bits and gossip, and keeps what reaches the same loss soonest. That implies
+    ``recipe="auto"`` and ``lr_correction``.
 recipe: by default ``GOSSIP_HVD_RECIPE``. ``"auto"`` measures the link, and chooses
     ``timing`` and ``wire_dtype`` for ``method`` unless they are given. The others are
     tested combinations, in place of ``method``. ``"accurate"`` is an all-reduce of

@@ -21,7 +21,7 @@ DEPRECATED = {
 REPORT = "chart curves drawing measures page pairs report run spending times trace"
 MPI = "implementations paths pump tuning"
 ENGINE_FOLDERS = {
-    "autotune": "dry_run processor round_timer",
+    "autotune": "processor round_timer",
     "flights": "flight flight_state spec timing stage backward gradient_copy "
     "gather late_sends shard_votes",
     "arithmetic": "chunks coders applying device_stage device_coder",
@@ -132,8 +132,12 @@ MOVED = {
     "costs.pace": "engine.pace",
     "engine.pace": "tuning.pace",
     "engine.choice": "tuning.step_time",
-    "engine.tuner": "engine.autotune.link_tuner",
-    "engine.gains": "tuning.advice",
+    "engine.tuner": "engine.autotune.tuner",
+    "engine.autotune.link_tuner": "engine.autotune.tuner",
+    "engine.autotune.method_tuner": "engine.autotune.tuner",
+    "engine.gains": "tuning.forecast",
+    "tuning.advice": "tuning.forecast",
+    "tuning.link_policy": "tuning.policy",
     "engine.lateness": "tuning.stragglers",
     "engine.lateness_vote": "engine.autotune.votes",
     "methods.choices": "tuning.choices",

@@ -325,6 +325,7 @@ class Engine:
     def _finish_all_rounds(self) -> Steps:
         yield from self._run_due_rounds()
         yield from self.rounds.apply_all()
+        yield from self.tuner.finish_vote()
         yield from self.lr_correction.finish_measurement() if self.lr_correction else ()
         yield from self.membership.after_drain()
 

@@ -67,7 +67,7 @@ class SplitAllReduce(RoundedAllReduce):
     - Clipping and loss scalers see g, so a spike shows in two steps. ``SparseAdam`` moves rare rows
       too far: do not delay it.
     - Every rank computes about 12 × ``directions`` operations a weight on the host. That often
-      takes longer than the delay saves, and the job then warns.
+      takes longer than the delay saves.
     - With another timing, in a schedule or as a base it is ``quantized_allreduce``. ``staleness``
       and gradient tapes are refused.
 

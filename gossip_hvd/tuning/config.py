@@ -38,7 +38,7 @@ class ExchangeConfig(NamedTuple):
         timing: ``"backward"``, ``"blocking"`` or ``"delayed"``; never a name from the papers.
         wire_dtype: None for the weights' own dtype.
         segments: ``"one"`` for one peer in a round, or None for the job's own segments.
-        method: a key of ``ALL_REDUCES``, or None for the job's own method.
+        method: a key of ``ALL_REDUCES`` or ``HOST_ALL_REDUCES``, or None for the job's own method.
     """
 
     timing: str
@@ -52,6 +52,11 @@ class ExchangeConfig(NamedTuple):
         if self.method in HOST_ALL_REDUCES:
             return HOST_ALL_REDUCES[self.method]
         return ALL_REDUCES[self.method].method if self.method else None
+
+    @property
+    def is_host(self) -> bool:
+        """Whether the host library averages the gradients of all ranks."""
+        return self.method in HOST_ALL_REDUCES
 
     @property
     def is_delayed(self) -> bool:
@@ -82,6 +87,9 @@ class ExchangeConfig(NamedTuple):
 
     def __str__(self) -> str:
         """Return the options as a user types them."""
+        if self.is_host:
+            fp16 = ", compression=hvd.Compression.fp16" if self.method == HOST_FP16 else ""
+            return f"method='allreduce'{fp16}"
         if self.method:
             return ALL_REDUCES[self.method].text
         wire = f", wire_dtype={self.wire_dtype!r}" if self.wire_dtype else ""
@@ -96,16 +104,21 @@ _ROWS = {
 }
 
 
-def candidates(asked: ExchangeConfig, method: Method, nodes: int) -> tuple[ExchangeConfig, ...]:
+def candidates(
+    asked: ExchangeConfig, method: Method, nodes: int, host: HostLibrary | None = None
+) -> tuple[ExchangeConfig, ...]:
     """Return what a job may use, in the order of preference; it begins with the first.
 
     These are the rows of gossip in the table of choices, with the options that are not ``"auto"``
     as they were given. One peer is a candidate only on as many nodes as its rows are advised for.
-    With ``method="auto"`` the rows of all-reduce come before them.
+    With ``method="auto"`` the all-reduces come before them, first that of the ``host`` library.
     """
     if asked.method == AUTO:
         timing = BLOCKING if asked.timing == BLOCKING else BACKWARD
-        all_reduces = (ExchangeConfig(timing, None, method=name) for name in ALL_REDUCES)
+        exact, *quantized = ALL_REDUCES
+        in_fp16 = [HOST_FP16] if host and host.offers_fp16 else []
+        names = [HOST, exact, *in_fp16, *quantized] if host else [exact, *quantized]
+        all_reduces = (ExchangeConfig(timing, None, method=name) for name in names)
         return (*all_reduces, *candidates(asked._replace(method=None), method, nodes))
     given = {name: value for name, value in asked._asdict().items() if value != AUTO}
     timings = method.delayed().timings

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
+from statistics import median_low
 from typing import NamedTuple
 
 
@@ -15,7 +17,6 @@ class RoundTimes(NamedTuple):
             arithmetic. It includes the rounds of the other models that have the same options.
         hidden: of ``compute`` in which backward timing can send; 0 if it cannot.
         own_work: of ``compute`` that this library has taken from the program.
-        idle: of ``compute`` in which the program has needed no core, as while a GPU computes.
         queued: of ``compute`` in which it has waited for a core that other processes had.
     """
 
@@ -23,7 +24,6 @@ class RoundTimes(NamedTuple):
     waited: float
     hidden: float
     own_work: float = 0.0
-    idle: float = 0.0
     queued: float = 0.0
 
 
@@ -62,47 +62,55 @@ class RankSamples(NamedTuple):
 
 
 class RecentSteps(NamedTuple):
-    """The last few steps of the whole job. Each number is the largest of any rank, unless it says.
+    """The last steps of the whole job, all with one candidate.
+
+    Each number is the largest of any rank, unless ``SMALLEST`` names it.
 
     Attributes:
+        step: the usual whole step. It is the median computation plus the mean wait, without the
+            longest waits, which another rank's evaluation or checkpoint may have caused.
         compute, hidden, own_work, queued: the medians of ``RoundTimes``.
-        waited: the median wait of the rank that waits least; infinite if no round has mixed.
-        waits: the shortest wait of any rank in each step. The rank that comes last waits for no
-            peer, so these have no lateness in them.
-        fastest: the shortest computation of a step, without ``own_work``.
+        waits: in the last steps; infinite where there was none. The rank that comes last waits for
+            no peer, so the shortest wait of any rank has no lateness in it.
+        timed: how many steps were.
+        error: the standard error of ``step``.
+        shortest: ``step`` on the rank that has the least.
         part: of the rounds that mix, 0 to 1.
-        last_mix: the number of the last round that has mixed.
-        mean_wait: in all rounds that were sampled.
-        samples: how many ``StepSample`` the rank with the fewest has.
-        load: the bytes of all models that are tuned together, over those of the one that votes.
-        idle: the median of ``RoundTimes``, on the rank that has the least.
+        rate: the bytes per second that our link has carried; 0 if that is not known.
     """
 
+    step: float
     compute: float
-    waited: float
     waits: tuple[float, ...]
-    fastest: float
+    timed: int
     hidden: float = 0.0
     own_work: float = 0.0
-    part: float = 1.0
-    last_mix: int = 0
-    mean_wait: float = 0.0
-    samples: int = 0
-    load: float = 1.0
-    idle: float = 0.0
     queued: float = 0.0
+    error: float = 0.0
+    shortest: float = 0.0
+    part: float = 1.0
+    rate: float = 0.0
+
+    @property
+    def waited(self) -> float:
+        """The usual wait of the rank that comes last."""
+        return median_low([wait for wait in self.waits if wait < math.inf])
+
+    @property
+    def wait_for_peers(self) -> float:
+        """What a step takes beyond the computation and the wait of the rank that comes last."""
+        return max(0.0, self.step - self.compute - self.part * self.waited)
+
+    def of_average_rank(self) -> RecentSteps:
+        """Return them with the middle of the ranks' steps, which under gossip differ by chance."""
+        return self._replace(step=(self.step + self.shortest) / 2)
+
+    def punctual_step(self, compute: float) -> float:
+        """Return the step if all nodes compute for so many seconds, beside the library's work."""
+        return compute + self.own_work + self.part * self.waited
 
 
-class CodecTimes(NamedTuple):
-    """The processor's work on the weights of one round.
-
-    Attributes:
-        mixing: to copy them and to mix them with a peer's, in any format.
-        quantizing: to encode and decode them in 8 bits or fewer.
-    """
-
-    mixing: float = 0.0
-    quantizing: float = 0.0
+SMALLEST = ("waits", "timed", "shortest", "rate")
 
 
 class Lateness(NamedTuple):

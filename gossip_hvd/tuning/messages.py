@@ -1,28 +1,21 @@
-"""The sentence that a user reads for each decision and each advice."""
+"""What a job tells its user and its program of what ``"auto"`` options have chosen."""
 
 from __future__ import annotations
 
-from gossip_hvd.quantities import figure, in_words
-from gossip_hvd.tuning.advice import Gain
-from gossip_hvd.tuning.link_policy import Decision, Reason
-from gossip_hvd.tuning.ratio_policy import LinkProbe
-from gossip_hvd.tuning.rule import TOLERANCE
+from dataclasses import dataclass
 
-CAUSES = {
-    Reason.HARDLY_WAITS: "steps hardly wait for the link",
-    Reason.NOTHING_FASTER: "nothing else would be clearly faster",
-    Reason.BUSY_MACHINE: "ranks wait for processor cores, which no option would change",
-    Reason.WAITS_FOR_LINK: "the link is slow",
-    Reason.WAITS_FOR_PEERS: "machines are now and then late",
-    Reason.LIBRARY_WORKS: "the exchange takes processor time",
-    Reason.MISPREDICTED: "the last choice was slower than predicted",
-    Reason.NO_LONGER_NEEDED: "steps no longer gain by the last choice",
-    Reason.OWN_BARRIER: "the script itself waits for all ranks in every step",
-    Reason.MUST_NOT_GOSSIP: "gossip would learn less than all-reduce",
-}
+from gossip_hvd.compression.codec import CODECS
+from gossip_hvd.methods.contract import Method
+from gossip_hvd.quantities import in_words
+from gossip_hvd.tuning.choices import FEW
+from gossip_hvd.tuning.config import HOST_FP16, ExchangeConfig
+from gossip_hvd.tuning.forecast import Forecast
+from gossip_hvd.tuning.measurements import RecentSteps
+from gossip_hvd.tuning.ratio_policy import LinkProbe
+from gossip_hvd.tuning.rule import BRIEF, LONG_WAIT
 
 ONLY_SPARSE = (
-    "even in 4 bits the link takes far longer than a step computes. recipe='sparse' sends far "
+    "even in 4 bits, steps wait long for the link. recipe='sparse' in place of {typed} sends far "
     "fewer bytes, and needs more steps for the same loss."
 )
 
@@ -31,26 +24,109 @@ LAST_RESORT = (
     "compression_ratio, and needs more steps for the same loss."
 )
 
-
-def kept(decision: Decision, options: str) -> str:
-    """Say why the job goes on with these options."""
-    return f"auto keeps {options} for now: {CAUSES[decision.reason]}."
+METHOD_AUTO, RECIPE_AUTO = "method='auto'", "recipe='auto'"
 
 
-def changed(decision: Decision, options: str, number: int) -> str:
-    """Say why the job has these options from that round on, and what it gains."""
-    if decision.before > TOLERANCE * decision.after or decision.reason is Reason.MUST_NOT_GOSSIP:
-        gain = f"A step should take {_instead(decision.after, decision.before)}"
-    elif decision.steps_ratio < 1 / TOLERANCE:
-        gain = f"The same loss should take {1 - decision.steps_ratio:.0%} fewer steps"
-    else:
-        gain = "These are the most exact options, and should be as fast"
-    return f"auto has chosen {options} from round {number} on: {CAUSES[decision.reason]}. {gain}."
+@dataclass(frozen=True)
+class MeasuredChoice:
+    """What a job with ``method="auto"`` or ``recipe="auto"`` has kept after its trials.
+
+    Attributes:
+        exchange: what it does, such as ``"the 4-bit all-reduce"``.
+        gossips: whether the nodes' weights differ under it.
+        arguments: of ``DistributedOptimizer`` that make the same choice without trials, as text.
+        since: the number of the first round since which it has run without a break.
+        step: the seconds of a step with it.
+        baseline: the exchange with which the job has begun, such as ``"Horovod's all-reduce"``.
+        baseline_step: the seconds of a step with that; None if times have changed since.
+        trial_seconds: what the trials that have failed have cost so far, as an estimate.
+    """
+
+    exchange: str
+    gossips: bool
+    arguments: str
+    since: int
+    step: float
+    baseline: str
+    baseline_step: float | None
+    trial_seconds: float
+
+
+def describe(config: ExchangeConfig, host: str = "Horovod", own: str = "gossip") -> str:
+    """Return a candidate in words.
+
+    Args:
+        config: the candidate.
+        host: the name of the host library.
+        own: the words for the job's own method.
+    """
+    if config.is_host:
+        return f"{host}'s all-reduce" + (" in fp16" if config.method == HOST_FP16 else "")
+    if all_reduce := config.all_reduce:
+        return describe_all_reduce(all_reduce)
+    name = config.weights_dtype
+    words = f"{own} in {CODECS[name].bits:.0f} bits" if name else own
+    if words == "gossip":
+        words = "gossip at full precision"
+    features = ["one peer"] * config.has_one_peer + ["a delay"] * config.is_delayed
+    return f"{words} with {' and '.join(features)}" if features else words
+
+
+def describe_all_reduce(method: Method) -> str:
+    """Return one of our all-reduces in words."""
+    options = method.options()
+    if options.get("levels"):
+        return "the all-reduce in five levels"
+    normalized = "normalized " if options.get("normalize") else ""
+    bits = options.get("bits")
+    return f"the {normalized}{bits}-bit all-reduce" if bits else "the exact all-reduce"
+
+
+def announcement(choice: MeasuredChoice, typed: str, *, begins_gossip: bool) -> str:
+    """Say what the job does after its trials, and what it has measured.
+
+    Args:
+        choice: their result.
+        typed: the option that has asked for them.
+        begins_gossip: whether the nodes' weights have been equal so far.
+    """
+    step = f"A step takes {in_words(choice.step)}"
+    if choice.exchange == choice.baseline:
+        tried = "nothing that it has tried was faster" if choice.trial_seconds else ""
+        reason = tried or "nothing else promises to be clearly faster"
+        return f"{typed} keeps {choice.exchange}, since {reason}. {step}."
+    differ = ", so the nodes' weights now differ" if begins_gossip else ""
+    if choice.baseline_step is not None:
+        step += f", and {in_words(choice.baseline_step)} with {choice.baseline}"
+    return (
+        f"{typed} uses {choice.exchange} from step {choice.since + 1} on{differ}. {step}. For a "
+        f"run without trials, pass {choice.arguments} in place of {typed}."
+    )
+
+
+def changed_without_trial(exchange: str, arguments: str, typed: str, number: int) -> str:
+    """Say that the job takes a candidate from which it cannot return."""
+    return (
+        f"{typed} uses {exchange} from step {number + 1} on, since the link is slow. To begin "
+        f"with it, pass {arguments} in place of {typed}."
+    )
 
 
 def will_not_gossip(cause: str) -> str:
     """Say why ``method="auto"`` chooses among the all-reduces only."""
-    return f"It averages gradients and will not gossip, since {cause}."
+    return f"It will not gossip, since {cause}."
+
+
+def will_not_use_fewer_bits(cause: str) -> str:
+    """Say why it leaves out some of the all-reduces."""
+    return f"It will not use fewer bits, since {cause}."
+
+
+def needs_sparse(config: ExchangeConfig, steps: RecentSteps, nodes: int) -> bool:
+    """Whether a step waits long even for the fewest bits, on nodes that suit the sparse recipe."""
+    if config.wire_dtype != "int4" or nodes > FEW:
+        return False
+    return steps.part * steps.waited > LONG_WAIT * steps.compute + BRIEF
 
 
 def changed_ratio(before: str, after: str, probe: LinkProbe, number: int) -> str:
@@ -61,35 +137,21 @@ def changed_ratio(before: str, after: str, probe: LinkProbe, number: int) -> str
     )
 
 
-def gain_of_auto(gain: Gain) -> str:
-    """Say what to type for a gain, and how large it is."""
-    given = " and ".join(
-        f"{name}={value!r}" if value else name for name, value in gain.in_the_way.items()
-    )
-    typed = f"recipe='auto' in place of {given}" if given else "recipe='auto'"
+def try_auto(given: tuple[str, ...] = ()) -> str:
+    """Advise a job with fixed options, among which it has given these."""
+    without = f" Leave out {' and '.join(given)}, so that the job may choose." if given else ""
     return (
-        "Try method='auto', which chooses the method and its options. Or keep your method: with "
-        f"{typed} it should reach the same loss {figure(gain.speedup, 2)} times as fast, since a "
-        f"step should take {_instead(gain.after, gain.before)}, by {gain.config}."
+        f"Try {METHOD_AUTO}, which measures what is faster, or add {RECIPE_AUTO} to keep your "
+        f"method.{without}"
     )
 
 
-def options_to_try(gain: Gain) -> str:
-    """Say the same of an observed run, of which it is not known which options were given."""
-    return (
-        f"Try {gain.config}: a step should take {_instead(gain.after, gain.before)}. "
-        "method='auto' makes such a choice by itself, among the options that you do not give. "
-        "To keep your method, pass recipe='auto' instead."
-    )
-
-
-def all_reduce_to_try(arguments: str) -> str:
-    """Advise an observed all-reduce to send fewer bits; its script may rely on equal gradients."""
-    return (
-        f"Try {arguments}. method='auto' makes such a choice by itself, but may also gossip, so it "
-        "does not suit a script that needs the same gradient on all nodes."
-    )
-
-
-def _instead(after: float, before: float) -> str:
-    return f"{in_words(after)} instead of {in_words(before)}"
+def auto_would_take(found: Forecast, before: float, *, all_reduces: bool) -> str:
+    """Say what to try for an observed run whose steps take so many seconds."""
+    step = f"a step should take {in_words(found.step)} or somewhat more, not {in_words(before)}"
+    if all_reduces:
+        return (
+            f"Try {found.config}: {step}. {METHOD_AUTO} makes such a choice by itself, but may "
+            "also gossip, so it does not suit a script that needs the same gradient on all nodes."
+        )
+    return f"Try {METHOD_AUTO}. It should use {describe(found.config)}, with which {step}."

@@ -1,4 +1,4 @@
-"""How often a job times its link, and how many probes it needs before it acts."""
+"""How often a job compares its times, and how many probes the sparse recipe needs to act."""
 
 from __future__ import annotations
 

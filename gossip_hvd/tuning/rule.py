@@ -1,8 +1,8 @@
-"""The one rule by which options are chosen, before a job runs and while it does.
+"""The rule by which one of several candidates is taken, and the thresholds that all advice shares.
 
 A candidate's *cost* is the time of its step, multiplied by the steps that it needs for the same
 loss. Candidates come in the order of preference, and the first one is taken whose cost is about the
-lowest. A job that already runs changes only to a candidate that is clearly faster than its own.
+lowest.
 """
 
 from __future__ import annotations
@@ -27,33 +27,18 @@ LATE_WAIT = 0.15
 one peer nor a delay could pay for its further steps. Only then is one peer a candidate."""
 
 
-def select(costs: Mapping[T, float], present: T | None = None) -> T:
-    """Return the candidate to take.
-
-    Args:
-        costs: of the candidates, in the order of preference.
-        present: the one that a running job has; None before a job runs.
+def select(costs: Mapping[T, float]) -> T:
+    """Return the candidate to take, given their costs in the order of preference.
 
     Example:
         >>> from gossip_hvd.tuning.rule import select
-        >>> costs = {"float32": 1.0, "int8": 0.52, "int4": 0.50}
-        >>> select(costs), select(costs, present="int4")
-        ('int8', 'int4')
+        >>> select({"float32": 1.0, "int8": 0.52, "int4": 0.50})
+        'int8'
     """
-    noise = 0.0
-    if present is not None:
-        noise, now = BRIEF, costs[present]
-        costs = {one: cost for one, cost in costs.items() if now > _equal_up_to(cost, noise)}
-        if not costs:
-            return present
-    limit = _equal_up_to(min(costs.values()), noise)
+    limit = TOLERANCE * min(costs.values())
     return next(one for one, cost in costs.items() if cost <= limit)
 
 
 def is_notable(wait: float, compute: float) -> bool:
     """Whether a step without this wait would count as faster."""
-    return compute + wait > _equal_up_to(compute, BRIEF)
-
-
-def _equal_up_to(cost: float, noise: float) -> float:
-    return max(TOLERANCE * cost, cost + noise)
+    return wait > max((TOLERANCE - 1) * compute, BRIEF)

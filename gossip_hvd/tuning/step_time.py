@@ -1,13 +1,12 @@
-"""Predicts the time of a step with each candidate, from what a job has measured with one of them.
+"""Predicts the time of a step with each candidate, if only the link and late peers hold it up.
 
-    blocking, backward   step = compute + part · (overlapping + exposed(max(t, work)))
-    delayed              step = compute + part · (max(pipelined(t), compute + work) − compute)
+    blocking, backward   step = compute + part · exposed(t)
+    delayed              step = compute + part · (max(pipelined(t), compute) − compute)
 
-Here t is the time of a round's bytes on that wire, ``work`` is the processor's time for them, and
-``part`` of all steps have a round. Under a delay a thread quantizes, which costs the program only
-as far as it leaves no core idle. Fewer bits do not shorten the latency, and add the trip of the
-receiver's answer. An all-reduce on n nodes sends 2(n−1)/n copies of the model, in two trips. To
-each step comes the wait for late peers. ``plan`` predicts with the same ``exposed`` and
+Here t is the time of a round's bytes on that wire, and ``part`` of all steps have a round. Fewer
+bits do not shorten the latency, and add the trip of the receiver's answer. An all-reduce on n nodes
+sends 2(n−1)/n copies of the model, in two trips. To each step comes the wait for late peers.
+Processor time is left to the job's trials. ``plan`` predicts with the same ``exposed`` and
 ``pipelined``, from the numbers of a cluster (``analysis/costs/prediction.py``).
 """
 
@@ -17,9 +16,10 @@ from typing import NamedTuple
 
 from gossip_hvd.compression.codec import CODECS
 from gossip_hvd.methods.drift_correction import DriftCorrection
-from gossip_hvd.methods.plan import BACKWARD
-from gossip_hvd.tuning.config import ExchangeConfig
-from gossip_hvd.tuning.measurements import CodecTimes, Lateness, RoundTimes
+from gossip_hvd.methods.plan import BACKWARD, HALF
+from gossip_hvd.methods.rounded_allreduce import RoundedAllReduce
+from gossip_hvd.tuning.config import ALL_REDUCES, HOST_FP16, ExchangeConfig
+from gossip_hvd.tuning.measurements import Lateness, RecentSteps
 from gossip_hvd.tuning.rule import BRIEF
 from gossip_hvd.tuning.steps_needed import OptimizerKind, gossip_steps, worst_gossip_steps
 
@@ -31,9 +31,6 @@ LAYERS = 16
 
 SPLITTING, TIMELY = 5e7, 0.15
 """Values a second that a core splits for a delayed all-reduce; the part of it that blocks."""
-
-SCALE_BITS = 0.5
-"""What the scales of a quantized all-reduce add to the bits of each value."""
 
 
 def after_first_gradient(compute: float) -> float:
@@ -57,66 +54,44 @@ def pipelined(compute: float, transfer: float, latency: float) -> float:
     return max(transfer, latency, (min(compute, transfer + latency) + transfer + latency) / 2)
 
 
-def longest_transfer(step: RoundTimes, *, delayed: bool) -> float:
-    """Return the longest time that a round's bytes can have taken in such a step."""
-    if delayed:
-        return step.waited + step.compute
-    return min(step.waited + step.hidden, LAYERS * step.waited)  # the inverse of ``exposed``
-
-
-class MethodChoice(NamedTuple):
-    """What a job must know besides, to choose between gossip and all-reduce.
-
-    Attributes:
-        may_gossip: whether gossip is a candidate.
-        gossip_overlaps: whether gossip can send during backward, as the all-reduce can.
-        exact_bits: of a value in the exact all-reduce, unless it has fewer in memory.
-    """
-
-    may_gossip: bool = True
-    gossip_overlaps: bool = True
-    exact_bits: float = 64
-
-
 class StepModel(NamedTuple):
     """All that the time of a job's step depends on, in seconds.
 
     Attributes:
         compute: of the program alone, between two rounds.
-        transfer: that the link needs for the bytes of a round in ``wire_dtype``.
-        wire_dtype: for which ``transfer`` holds; None for the weights' own.
+        transfer: that the link needs for the values of a round of gossip, as they are in memory.
+            For a named all-reduce: for the bytes of its round without a delay.
         bits: of a weight in memory.
         latency: of one way to the farthest peer, if that counts.
         hidden: from the first gradient to the round; 0 if nothing can be sent then.
-        overlapping: that the program loses if a round is prepared and sent during backward.
-        codec: the processor's work on a round.
         part: of the rounds that mix, 0 to 1.
-        split: for all-reduce, its bits when it is delayed over its bits otherwise; 0 for gossip.
+        split: for a named all-reduce, its bits when it is delayed over its bits otherwise; else 0.
         values: how many a rank of an all-reduce would have to split.
         late: what late peers cost; None if nothing.
+        is_tiny: whether a round is a few packets, which fewer bits would not shorten.
         nodes: how many train together.
         optimizer: its kind.
-        idle: of ``compute`` in which the program needs no core.
-        methods: with ``method="auto"``, where ``transfer`` is that of gossip; otherwise None.
+        chooses_method: whether the job has ``method="auto"``.
+        gossip_overlaps: whether gossip can send during backward, as an all-reduce can.
+        compresses: whether the script asks for its gradients to travel in fp16.
         drift_correction: the rules that the job's gossip has.
     """
 
-    compute: float
-    transfer: float
-    wire_dtype: str | None = None
+    compute: float = 0.0
+    transfer: float = 0.0
     bits: float = 32
     latency: float = 0.0
     hidden: float = 0.0
-    overlapping: float = 0.0
-    codec: CodecTimes = CodecTimes()
     part: float = 1.0
     split: float = 0.0
     values: float = 0.0
     late: Lateness | None = None
+    is_tiny: bool = False
     nodes: int = 2
     optimizer: OptimizerKind = OptimizerKind.SGD
-    idle: float = 0.0
-    methods: MethodChoice | None = None
+    chooses_method: bool = False
+    gossip_overlaps: bool = True
+    compresses: bool = False
     drift_correction: DriftCorrection = DriftCorrection()
 
     def step(self, config: ExchangeConfig) -> float:
@@ -124,12 +99,12 @@ class StepModel(NamedTuple):
         return self.punctual_step(config) + self.late_wait(config)
 
     def steps_needed(self, config: ExchangeConfig) -> float:
-        """Return the multiple of all-reduce's steps that these options need for its loss."""
+        """Return the multiple of Horovod's steps that these options need for its loss."""
         if config.method:
-            return 1.0
+            return 1.0 if config.is_host else ALL_REDUCES[config.method].more_steps
         # The optimizers of an all-reduce all get the same gradient, whatever their kind.
         optimizer = OptimizerKind.SGD if self.split else self.optimizer
-        steps = worst_gossip_steps if self.methods else gossip_steps
+        steps = worst_gossip_steps if self.chooses_method else gossip_steps
         rules, delayed = self.drift_correction, config.is_delayed
         return steps(
             self.nodes,
@@ -139,53 +114,57 @@ class StepModel(NamedTuple):
             drift_correction=bool(rules.momentum) if delayed else rules.shares_second_moment,
         )
 
-    def forbids(self, config: ExchangeConfig) -> bool:
-        """Whether these options gossip, in a job that must average its gradients."""
-        return self.methods is not None and not (self.methods.may_gossip or config.method)
-
     def allows(self, config: ExchangeConfig) -> bool:
         """Whether these options are a candidate: one peer is only if nodes are late.
 
         A delayed all-reduce is only if it is faster than one with as few bits and no delay.
         """
-        if self.split and config.is_delayed:
+        if self.cannot_return_from(config):
             same_bits = self._replace(transfer=self.split * self.transfer)
             if self.step(config) >= same_bits.step(config._replace(timing=BACKWARD)):
                 return False
-        return not self.forbids(config) and (self.late is not None or not config.has_one_peer)
+        return self.late is not None or not config.has_one_peer
+
+    def cannot_return_from(self, config: ExchangeConfig) -> bool:
+        """Whether this is a delayed all-reduce, which would lose its late gradients by a return."""
+        return bool(self.split) and config.is_delayed
 
     def bits_with(self, config: ExchangeConfig) -> float:
         """Return the bits that a node sends for each weight in a round with these options."""
-        if self.methods and (all_reduce := config.all_reduce):
-            quantized = all_reduce.options().get("bits")
-            bits = quantized + SCALE_BITS if quantized else min(self.bits, self.methods.exact_bits)
-            return 2 * (self.nodes - 1) / self.nodes * float(bits)
+        if all_reduce := config.all_reduce:
+            bits = HALF if self.compresses or config.method == HOST_FP16 else self.bits
+            if isinstance(all_reduce, RoundedAllReduce):
+                bits = all_reduce.bits_per_value
+            return 2 * (self.nodes - 1) / self.nodes * min(self.bits, bits)
         name = config.weights_dtype
         return min(self.bits, CODECS[name].bits) if name else self.bits
 
     def transfer_with(self, config: ExchangeConfig) -> float:
         """Return the seconds that the link needs for a round's bytes with these options."""
-        measured = config._replace(wire_dtype=self.wire_dtype, method=None)
-        if config == measured:
-            return self.transfer
-        transfer = self.transfer * self.bits_with(config) / self.bits_with(measured)
-        return transfer if config.method and not config.is_quantized else max(transfer, BRIEF)
+        transfer = self.transfer * self.bits_with(config) / self.bits
+        return max(transfer, min(self.transfer, BRIEF))
+
+    def longest_transfer(self, config: ExchangeConfig, steps: RecentSteps) -> float:
+        """Return the longest ``transfer`` with which these options can have had these steps."""
+        if self.is_tiny:
+            return 0.0
+        if config.is_delayed:
+            seconds = steps.waited + steps.compute
+        else:  # the inverse of ``exposed``
+            waited = max(0.0, steps.waited - self._latency(config))
+            hidden = after_first_gradient(steps.compute) if config.is_host else steps.hidden
+            seconds = min(waited + hidden, LAYERS * waited)
+        return seconds * self.bits / self.bits_with(config)
 
     def punctual_step(self, config: ExchangeConfig) -> float:
         """Return the seconds of a step if no peer is late."""
         transfer, latency = self.transfer_with(config), self._latency(config)
-        quantizing = self.codec.quantizing if config.is_quantized else 0.0
-        work = self.codec.mixing + quantizing
         if not config.is_delayed:
-            # Encoding comes before the step. Decoding comes after it, and mixes in the same pass.
-            applying = max(self.codec.mixing, quantizing / 2)
-            wait = exposed(max(transfer, work), latency, self._hidden(config), applying)
-            return self.compute + self.part * (self.overlapping + wait)
+            return self.compute + self.part * exposed(transfer, latency, self._hidden(config))
         if self.split:
             transfer, splitting = self.split * transfer, self.values / SPLITTING
             return splitting + max(self.compute, transfer + latency) + TIMELY * transfer + latency
-        busy = self.compute + self.codec.mixing + max(0.0, quantizing - self.idle)
-        step = max(busy, pipelined(busy, transfer, latency))
+        step = max(self.compute, pipelined(self.compute, transfer, latency))
         return self.compute + self.part * (step - self.compute)
 
     def late_wait(self, config: ExchangeConfig) -> float:
@@ -207,8 +186,9 @@ class StepModel(NamedTuple):
         return delayed + (undelayed - delayed) * load**2 if load < 1 else undelayed / load
 
     def _hidden(self, config: ExchangeConfig) -> float:
-        blocks = self.methods and not (self.methods.gossip_overlaps or config.method)
-        return 0.0 if blocks else self.hidden
+        if config.is_host:
+            return after_first_gradient(self.compute)
+        return self.hidden if self.gossip_overlaps or config.method else 0.0
 
     def _latency(self, config: ExchangeConfig) -> float:
         return 2 * self.latency if config.is_quantized or config.method else self.latency

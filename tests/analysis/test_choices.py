@@ -9,6 +9,7 @@ from typing import Any, get_args
 
 import pytest
 import tables
+from policy_run import Run, link
 
 from benchmarks.race.saving import load
 from benchmarks.studies import drift_correction, lr_correction, sparse_scaling, stragglers
@@ -16,7 +17,6 @@ from gossip_hvd.adapter import options
 from gossip_hvd.adapter.effects import of_rounds
 from gossip_hvd.analysis.costs.advice import among
 from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD, STEPS_ALONE
-from gossip_hvd.analysis.costs.speeds import QUANTIZED_GOSSIP
 from gossip_hvd.cli import main
 from gossip_hvd.costs import Job, Speeds, Study, in_sites, predict, recommend
 from gossip_hvd.engine.arithmetic.applying import NAN_POLICIES
@@ -40,10 +40,11 @@ from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.tuning.choices import CHOICES, NODE_LOSS, Choice, suitable
 from gossip_hvd.tuning.config import ExchangeConfig, candidates
-from gossip_hvd.tuning.measurements import CodecTimes
-from gossip_hvd.tuning.rule import select
-from gossip_hvd.tuning.step_time import MethodChoice, StepModel, after_first_gradient
+from gossip_hvd.tuning.forecast import forecast
+from gossip_hvd.tuning.messages import describe
+from gossip_hvd.tuning.step_time import StepModel, after_first_gradient
 from gossip_hvd.tuning.steps_needed import (
+    DRIFT_CORRECTION_PAYS,
     GOSSIP_STEPS,
     LEFT_BY_DRIFT_CORRECTION,
     ONE_PEER_STEPS,
@@ -96,12 +97,8 @@ def test_auto_and_plan_choose_the_same_row_of_gossip(transfer: float, backward: 
     job, speeds = Job.of(2, 4, 100_000_000, 1.0, 1), Speeds(1e8 / transfer, 0.0, 1e12, 0.0)
     rows = recommend(job, speeds, backward=backward).rows
     planned = among([one for one in rows if one[0].method.name == "crossover"], 2).choice
-    hidden = after_first_gradient(1.0) * backward
-    model = StepModel(
-        1.0, transfer, hidden=hidden, codec=CodecTimes(0.0, 25e6 / 4 / QUANTIZED_GOSSIP)
-    )
-    configs = candidates(ExchangeConfig("auto", "auto"), Crossover(), 2)
-    chosen = select({one: model.steps_needed(one) * model.step(one) for one in configs})
+    model = StepModel(1.0, transfer, hidden=after_first_gradient(1.0) * backward)
+    chosen = forecast(candidates(ExchangeConfig("auto", "auto"), Crossover(), 2), model).config
     assert [*chosen.stored().values()] == [of_method(planned.timing), planned.wire_dtype]
 
 
@@ -167,43 +164,50 @@ def test_plan_recommends_the_row_of_the_situation(
 
 
 @pytest.mark.parametrize(
-    ("transfer", "gossip", "chosen", "words"),
+    ("transfer", "exchange", "words"),
     [
-        (0.2, "default", "allreduce", "the exact all-reduce"),
-        (0.5, "default", "accurate", "in 7 bits"),
-        (1.2, "int8", "accurate", "in 7 bits"),
-        (2.0, "int8", "accurate", "the all-reduce in 7 or 4 bits"),
-        (3.0, "int4", "accurate-4", "the all-reduce in 7 or 4 bits"),
-        (4.0, "int4", "accurate-4", "the all-reduce in 4 bits"),
-        (5.0, "int4", "int4", "about 5 on, gossip in 4 bits"),
-        (8.0, "delayed-int4", "delayed-int4", "gossip in 4 bits, and a delay"),
+        (0.2, "Horovod's all-reduce", "Horovod's all-reduce"),
+        (0.6, "Horovod's all-reduce in fp16", "in fp16"),
+        (1.4, "the 7-bit all-reduce", "in 7 bits"),
+        (2.7, "the 4-bit all-reduce", "in 7 or 4 bits"),
+        (3.4, "the 4-bit all-reduce", "the all-reduce in 4 bits"),
+        (8.0, "gossip in 4 bits with a delay", "gossip in 4 bits, and a delay"),
     ],
 )
-def test_the_manuals_bands_say_what_auto_chooses(
-    transfer: float, gossip: str, chosen: str, words: str
-) -> None:
-    """``gossip`` is the best row of gossip by ``plan``, and ``chosen`` that of the running job."""
+def test_the_manuals_bands_say_what_auto_chooses(transfer: float, exchange: str, words: str):
     job = Job.of(4, 1, 100_000_000, 0.8, largest=options.EngineOptions().largest)
-    assert recommend(job, Speeds.of_link(1e9 / transfer)).auto.name == gossip
-    codec, hidden = CodecTimes(0.0, 25e6 / QUANTIZED_GOSSIP), after_first_gradient(0.8)
-    model = StepModel(
-        0.8, 0.8 * transfer, hidden=hidden, codec=codec, nodes=4, methods=MethodChoice()
-    )
-    configs = filter(model.allows, candidates(ExchangeConfig(*["auto"] * 4), Crossover(), 4))
-    best = select({one: model.steps_needed(one) * model.step(one) for one in configs})
-    (row,) = (one for one in CHOICES if one.name == chosen)
-    assert best.method == chosen or best == ExchangeConfig(row.timing, row.wire_dtype)
-    assert (best.method is None) == row.is_among_auto
+    assert recommend(job, Speeds.of_link(1e9 / transfer)).auto_method.exchange == exchange
     assert words in next(band for band in tables.BANDS.values() if transfer <= band.end).auto
+
+
+@pytest.mark.parametrize("nodes", [2, 4, 8, 16])
+@pytest.mark.parametrize("transfer", [0.2, 1.0, 2.7, 5.0, 9.0])
+def test_plan_names_what_a_job_keeps_whose_steps_are_as_predicted(nodes: int, transfer: float):
+    job = Job.of(nodes, 1, 100_000_000, 0.8, 4, largest=options.EngineOptions().largest)
+    advice = recommend(job, Speeds.of_link(1e9 / transfer))
+    steps = {row.name: step for row, step in advice.rows}
+    gossips = [row for row in CHOICES if row.is_among_auto]
+    names = {ExchangeConfig(row.timing, row.wire_dtype, row.segments): row.name for row in gossips}
+
+    def extra(config):
+        if config.method == "host-fp16":
+            return 0.0
+        step = steps["allreduce" if config.is_host else config.method or names[config]]
+        return step.seconds - model.step(config)
+
+    rules = DriftCorrection(0.9 if nodes >= DRIFT_CORRECTION_PAYS else 0.0)
+    model = link(0.8, 0.8 * transfer, nodes=nodes, drift_correction=rules)
+    kept = Run(model, extra=extra).train(120).state.kept
+    assert describe(kept) == advice.auto_method.exchange
 
 
 @pytest.mark.parametrize(
     ("nodes", "transfer", "equal_gradients", "typed", "about"),
     [
-        (4, 0.1, False, "method='auto'", "should choose method='allreduce'."),
-        (4, 3.0, False, "method='auto'", "wire_dtype='int4' if it gossips. It keeps"),
-        (64, 4.0, False, "method='auto'", "should choose recipe='accurate', bits=4."),
-        (4, 50.0, False, "recipe='sparse'", "with method='auto', if it gossips"),
+        (4, 0.1, False, "method='auto'", "should choose Horovod's all-reduce, with a step of"),
+        (4, 3.0, False, "method='auto'", "should choose the 4-bit all-reduce, with"),
+        (64, 4.0, False, "method='auto'", "should choose the 4-bit all-reduce, with"),
+        (4, 50.0, False, "recipe='sparse'", "in 4 bits, if your script and data allow it"),
         (4, 3.0, True, "recipe='accurate', bits=4", ""),
     ],
 )

@@ -212,18 +212,18 @@ def test_printed_parts_add_up(seconds: list[float]) -> None:
 @pytest.mark.parametrize(
     ("how", "model", "words"),
     [
-        ({}, {"timing": "atc"}, "messages: 90% of a step of 1000 ms. Try timing='delayed', wire"),
-        ({}, {}, "wire_dtype='int4': a step should take 250 ms instead of 1 s. method='auto' "),
-        ({}, {"timing": "backward", "wire_dtype": "int8"}, "wire_dtype='int4'"),
+        ({}, {"timing": "atc"}, "messages: 90% of a step of 1000 ms. Try method='auto'. It"),
+        ({}, {}, "in 4 bits with a delay, with which a step should take 250 ms or somewhat"),
+        ({}, {"timing": "backward", "wire_dtype": "int8"}, "gossip in 4 bits"),
         ({}, {"timing": "backward", "wire_dtype": "int4"}, "Use larger batches"),
         ({}, {"method": "AllReduce()", "timing": "backward"}, "Try recipe='accurate'"),
         ({}, {"method": "RoundedAllReduce(bits=7)"}, "Try recipe='accurate', bits=4"),
         ({}, {"method": "LocalSGD(base='none', period=16)"}, "recipe='sparse'"),
-        ({}, {"method": "Mine()", "timing": "atc"}, "wire_dtype='int4'"),
+        ({}, {"method": "Mine()", "timing": "atc"}, "gossip in 4 bits"),
         ({}, {"wire_dtype": "int4"}, "recipe='sparse'"),
         ({}, {"method": "rotated_allreduce", "timing": "atc"}, "Use larger batches"),
         ({"compute": {2: 0.9}}, {}, "Others wait for rank 2"),
-        ({"compute": {2: 0.2}}, {}, "wire_dtype='int4'"),  # slow, but a tenth of the wait
+        ({"compute": {2: 0.2}}, {}, "gossip in 4 bits"),  # slow, but a tenth of the wait
         ({"rate": {(0, 1): 4e6}}, {}, "slow links"),
         ({"compute": dict.fromkeys(range(NODES), 0.7)}, {}, "computing: 70%"),
     ],

@@ -11,21 +11,21 @@ from tolerant_job import TolerantJob
 from tuned_job import METHOD, Momentum
 
 from gossip_hvd.buffer.sampling import spread
-from gossip_hvd.engine.autotune.method_tuner import MethodTuner
+from gossip_hvd.engine.autotune.tuner import AutoOptions, Tuner
 from gossip_hvd.methods import Crossover
 
 GOSSIP_FROM, ALL_REDUCE_FROM, STEPS = 1, 3, 8
 
 
-class ScriptedTuner(MethodTuner):
+class ScriptedTuner(Tuner):
     """Changes to delayed gossip and back at fixed rounds, or else as soon as it can."""
 
     def _after_round(self, number):
-        self._may_gossip, configs = True, self.state.candidates
+        configs = self.state.candidates
         gossips = GOSSIP_FROM <= number + 1 < ALL_REDUCE_FROM
-        if gossips != self._phase.gossips:
+        if gossips != self._gossips:
             chosen = next(one for one in configs if one.is_delayed) if gossips else configs[0]
-            yield from self._enter(replace(self.state, chosen=chosen))
+            yield from self._enter(replace(self.state, present=chosen))
 
 
 class ChangingJob(TolerantJob):
@@ -35,7 +35,7 @@ class ChangingJob(TolerantJob):
 
     def _start(self, rank, method, tolerant, **options):
         state = self.states[rank] = Momentum(next(one[0] for one in self.nodes if rank in one))
-        tuner = ScriptedTuner(method, METHOD, print, why_no_merge=state.why_no_merge)
+        tuner = ScriptedTuner(AutoOptions(method, METHOD, print, why_no_merge=state.why_no_merge))
         super()._start(rank, method, tolerant, tuner=tuner, **options)
 
     def run(self, engine, operation):

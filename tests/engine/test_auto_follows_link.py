@@ -8,64 +8,76 @@ import numpy as np
 import pytest
 from tuned_job import BOTH, RECIPE, TunedJob
 
-from gossip_hvd.engine.autotune import dry_run
 from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.methods import LocalSGD, Schedule, method_of
+from gossip_hvd.quantities import in_words
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.tuning.config import ExchangeConfig
-from gossip_hvd.tuning.link_policy import TRIAL
 from gossip_hvd.tuning.messages import ONLY_SPARSE
+from gossip_hvd.tuning.policy import TRIAL
 
 DEFAULT = "backward", None
+DEFAULT_WORDS = "gossip at full precision"
+FINE = {"poll_interval": 0.002, "cluster": 2}
+"""With the usual polls, and with two receivers for a sender, backward hides less of a round."""
+BITS = {"asked": ExchangeConfig("backward", "auto")}
 UNEVEN = Cluster(((0, 1), (2,), (3, 4, 5)))
 
 
-def test_on_a_fast_link_it_has_the_values_of_the_default_and_makes_no_dry_run(monkeypatch):
-    monkeypatch.setattr(dry_run.DryRun, "seconds", None)
+def test_on_a_fast_link_it_has_the_values_of_the_default():
     auto, plain = (
         TunedJob(0.001, compute=1.0, cluster=2, asked=one)
         for one in (BOTH, ExchangeConfig(*DEFAULT))
     )
     assert np.array_equal(*(job.train(2 * TRIAL).simulation.nodes() for job in (auto, plain)))
     assert auto.engines[0].record.bytes_sent == plain.engines[0].record.bytes_sent
-    assert auto.said == ["auto keeps timing='backward' for now: steps hardly wait for the link."]
+    (line,) = auto.said
+    assert line.startswith("recipe='auto' keeps gossip at full precision, since nothing else")
 
 
 @pytest.mark.parametrize(
     ("transfer", "more", "typed"),
     [
-        (0.3, {}, "timing='backward', wire_dtype='int8'"),
-        (0.7, {}, "timing='backward', wire_dtype='int4'"),  # A delay would be as fast.
+        (0.3, FINE | BITS, "timing='backward', wire_dtype='int8'"),
+        (0.7, FINE | BITS, "timing='backward', wire_dtype='int4'"),
+        (0.7, FINE, "timing='delayed', wire_dtype='int8'"),  # On two nodes a delay costs no steps.
         (
             0.9,
             {"overlaps": False, "asked": ExchangeConfig("blocking", "auto")},
             "'blocking', wire_dtype='int4",
         ),
-        (1.6, {"overlaps": False}, "timing='delayed', wire_dtype='int4'"),
-        (0.01, {"round_trip": 0.24}, "timing='delayed' from"),
+        (1.6, {"overlaps": False, "cluster": 2}, "timing='delayed', wire_dtype='int4'"),
+        (0.01, {"round_trip": 0.24}, "pass timing='delayed' in place"),
     ],
 )
-def test_it_takes_fewer_bits_before_a_delay_and_names_the_options(transfer, more, typed):
-    job = TunedJob(transfer, **more).train(TRIAL - 1)
-    before = job.step_seconds()
-    job.train(7)
+def test_it_takes_what_hides_the_exchange_and_names_the_options(transfer, more, typed):
+    job = TunedJob(transfer, **more).train(3)
+    before = job.step_seconds(2)
+    job.settle()
     assert typed in job.said[0]
-    assert len(job.said) == 1
+    assert len(job.changes) == 1
     assert job.step_seconds() < 0.9 * before
 
 
-def test_on_a_very_slow_link_the_recipe_takes_fewer_bits_early_and_a_delay_only_later():
-    job = TunedJob(1.6, asked=RECIPE, overlaps=False)
-    assert job.train(4).choice == ("backward", "int4")
-    assert "from round 3 on" in job.said[0]
-    assert job.train(TRIAL - 2).choice == ("delayed", "int4")
-    assert TunedJob(0.4, asked=RECIPE).train(TRIAL - 1).choice == DEFAULT
+def test_only_a_very_slow_link_is_left_before_the_first_trial_ends():
+    assert TunedJob(1.6, asked=RECIPE, overlaps=False).train(3).choice == ("delayed", "int4")
+    assert TunedJob(0.25, asked=RECIPE).train(TRIAL - 1).choice == DEFAULT
 
 
-@pytest.mark.parametrize("transfer", [1.0, 1.2, 1.4])
-def test_an_early_choice_does_not_change_that_of_the_first_review(transfer):
-    early, late = (TunedJob(transfer, cluster=2, asked=one) for one in (RECIPE, BOTH))
-    assert early.train(TRIAL + 1).choice == late.train(TRIAL + 1).choice
+def test_a_program_reads_the_figures_that_the_job_prints():
+    job = TunedJob(0.7, **FINE, **BITS).train(3)
+    default = job.step_seconds(2)
+    assert job.engines[0].tuner.choice is None
+    (choice,) = {one.tuner.choice for one in job.settle().engines}
+    assert (choice.exchange, choice.baseline, choice.since) == (
+        "gossip in 4 bits",
+        DEFAULT_WORDS,
+        3,
+    )
+    assert choice.step == pytest.approx(job.step_seconds(), rel=0.05)
+    assert choice.baseline_step == pytest.approx(default, rel=0.05)
+    figures = f"takes {in_words(choice.step)}, and {in_words(choice.baseline_step)} with gossip"
+    assert figures in job.said[0]
 
 
 def test_nodes_of_different_sizes_change_together_and_keep_the_mean():
@@ -89,13 +101,13 @@ def test_nodes_of_different_sizes_change_together_and_keep_the_mean():
 def test_no_start_decides_for_good(pause):
     job = TunedJob(0.9, cluster=2)
     job.pause = pause
-    assert job.train(2 * TRIAL + 5).choice[1] == "int4"
+    assert job.train(4 * TRIAL).choice[1] == "int4"
     assert job.step_seconds() < 0.3
 
 
 @pytest.mark.parametrize("late", ["always the same", "any"])
 def test_late_peers_are_not_taken_for_a_slow_link(late):
-    job, draw = TunedJob(0.001), random.Random(0)
+    job, draw = TunedJob(0.001, poll_interval=0.002), random.Random(0)
     job.pause = lambda rank, step: 0.4 * (draw.random() < 0.3 if late == "any" else rank == 2)
     assert job.train(2 * TRIAL).choice == DEFAULT
     assert job.step_seconds(TRIAL) > 0.4
@@ -103,16 +115,16 @@ def test_late_peers_are_not_taken_for_a_slow_link(late):
 
 
 def test_it_follows_a_link_that_becomes_slow_and_fast_again():
-    job = TunedJob(0.001, cluster=2, compute=0.5).train(2 * TRIAL)
+    job = TunedJob(0.001, cluster=2, compute=0.5, poll_interval=0.003).train(2 * TRIAL)
     job.set_transfer(1.7)
-    assert job.train(2 * TRIAL).choice == ("backward", "int4")
+    assert job.train(7 * TRIAL).choice == ("delayed", "int8")
     job.set_transfer(0.001)
     assert job.train(44).choice == DEFAULT
-    assert len(job.changes) == 2
+    assert len(job.said) == 3
 
 
 def test_a_link_that_wavers_around_a_threshold_leaves_a_settled_choice_alone():
-    job = TunedJob(0.6, cluster=2, compute=0.2).train(2 * TRIAL)
+    job = TunedJob(0.6, cluster=2, compute=0.2).settle()
     settled = job.changes
     for transfer in (0.5, 0.65) * 4:
         job.set_transfer(transfer)
@@ -120,24 +132,23 @@ def test_a_link_that_wavers_around_a_threshold_leaves_a_settled_choice_alone():
     assert job.changes == settled
 
 
-def test_it_leaves_a_choice_that_is_slower_than_predicted_and_does_not_try_it_again():
+def test_it_keeps_no_choice_that_slows_the_program_itself():
     job = TunedJob(0.4, cluster=2, poll_interval=0.004)
     job.work = lambda engine: 0.2 * bool(engine.backward and engine.wire_dtype)
-    assert job.train(TRIAL + 1).choice == ("backward", "int8")
-    assert job.train(4 * TRIAL + 4).choice == ("delayed", "int8")
-    assert job.step_seconds() < 1.1 * job.compute
-    assert len(job.changes) == 2
+    assert job.settle().choice == ("delayed", "int8")
+    assert job.train(TRIAL).step_seconds(TRIAL) < 1.1 * job.compute
+    assert len(job.changes) == 1
 
 
 @pytest.mark.parametrize("asked", [BOTH, RECIPE])
 def test_two_optimizers_make_one_decision_and_step_as_fast_as_one(asked):
     first = TunedJob(0.8, asked=asked, overlaps=False)
     second = TunedJob(0.8, asked=asked, beside=first)
-    first.train(3 * TRIAL)
-    one = TunedJob(1.6, asked=asked, overlaps=False).train(3 * TRIAL)
+    first.settle()
+    one = TunedJob(1.6, asked=asked, overlaps=False).settle()
     assert first.choice == second.choice == one.choice == ("delayed", "int4")
     assert (len(first.said), second.said) == (len(one.said), [])
-    assert first.step_seconds() < 1.1 * one.step_seconds()
+    assert first.train(TRIAL).step_seconds(TRIAL) < 1.1 * one.train(TRIAL).step_seconds(TRIAL)
 
 
 def test_an_optimizer_that_no_longer_steps_leaves_the_decision_to_the_next():
@@ -157,20 +168,20 @@ def test_the_steps_of_a_delayed_all_reduce_are_still_timed():
 def test_it_says_once_where_only_the_sparse_recipe_would_do():
     job = TunedJob(2.0, cluster=2, compute=0.05).train(2 * TRIAL)
     assert job.choice[1] == "int4"
-    assert job.said.count(ONLY_SPARSE) == 1
+    assert job.train(4 * TRIAL).said.count(ONLY_SPARSE.format(typed="recipe='auto'")) == 1
 
 
 def test_a_checkpoint_keeps_the_choice_and_the_values():
-    first = TunedJob(1.6, overlaps=False).train(TRIAL + 3)
-    second = TunedJob(0.001, overlaps=False)
+    first = TunedJob(1.6, overlaps=False).settle()
+    second = TunedJob(0.001, overlaps=False, poll_interval=0.002)
     second.simulation.fill(first.simulation.nodes())
     for old, new in zip(first.engines, second.engines, strict=True):
         saved = checked(plain_state(old), new)
         assert new.tuner.chosen is None, "a check must change nothing"
         set_state(new, saved)
-    assert first.train(TRIAL + 2).choice == second.train(TRIAL + 2).choice == ("delayed", "int4")
+    assert first.train(TRIAL - 1).choice == second.train(TRIAL - 1).choice == ("delayed", "int4")
     assert np.array_equal(first.simulation.nodes(), second.simulation.nodes())
-    assert not second.said
+    assert second.settle().choice == DEFAULT, "its own link is fast"
 
 
 def test_with_staleness_it_chooses_the_bits():
@@ -182,14 +193,14 @@ def test_with_staleness_it_chooses_the_bits():
 def test_a_slow_all_reduce_is_delayed_and_stays_so(method):
     job = TunedJob(1.5, method=method, overlaps=False, cluster=2).train(TRIAL + 1)
     named = "method='split_allreduce', bits=4, " * (method != "split_allreduce")
-    assert f"chosen {named}timing='delayed' from round 8" in job.said[0]
+    assert f"pass {named}timing='delayed' in place" in job.said[0]
     job.set_transfer(0.001)
     assert job.train(3 * TRIAL).choice == ("delayed", None)
 
 
 def test_a_method_that_mixes_rarely_is_judged_by_the_rounds_that_do():
     job = TunedJob(3.0, cluster=2, compute=0.3, method=method_of("noloco", period=5))
-    assert job.train(5 * TRIAL).choice == ("delayed", "int4")
+    assert job.settle().choice == ("delayed", "int4")
     assert len(job.changes) == 1
 
 
@@ -201,4 +212,4 @@ def test_exact_means_leave_nothing_to_choose():
 
 def test_a_warm_up_without_mixing_does_not_decide():
     job = TunedJob(0.9, cluster=2, method=Schedule({0: "none", TRIAL + 2: "crossover"}))
-    assert job.train(2 * TRIAL).choice[1] == "int4"
+    assert job.settle().choice[1] == "int4"

@@ -7,13 +7,14 @@ import pytest
 from tuned_job import BOTH, LAYOUT, RECIPE, TunedJob
 
 from benchmarks.delays import delays
+from gossip_hvd.adapter.checks import late_machines
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.methods import METHODS, method_of
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.tuning.config import ExchangeConfig, can_share_peers
-from gossip_hvd.tuning.link_policy import TRIAL
+from gossip_hvd.tuning.policy import TRIAL
 from gossip_hvd.tuning.stragglers import Timeline
 
 FAST, DEFAULT = 1e-4, ("backward", None)
@@ -21,7 +22,7 @@ NODES = 6
 
 
 def late_job(transfer=FAST, asked=RECIPE, *, multiples=None, **more):
-    usual = {"cluster": NODES, "compute": 0.5, "poll_interval": 0.02, "polling_thread": True}
+    usual = {"cluster": NODES, "compute": 0.5, "poll_interval": 0.005, "polling_thread": True}
     job = TunedJob(transfer, asked=asked, **usual | more)
     job.multiples = delays("jitter", 200, NODES) ** 2 if multiples is None else multiples
     return job
@@ -52,9 +53,9 @@ def test_it_takes_one_delayed_peer_keeps_the_mean_and_a_checkpoint_keeps_the_cho
     cluster = Cluster(((0, 1), (2,), (3,), (4,), (5,), (6,)))
     first, second = late_job(cluster=cluster), late_job(cluster=cluster)
     mean = first.simulation.nodes().mean(axis=0)
-    (line,) = first.train(TRIAL + 2).said
-    assert line.startswith("auto has chosen segments='one', timing='delayed' from round 8 on")
-    assert "machines are now and then late" in line
+    (line,) = first.settle().said
+    assert "uses gossip at full precision with one peer and a delay from step 9 on" in line
+    assert "pass segments='one', timing='delayed' in place of recipe='auto'" in line
     second.simulation.fill(first.simulation.nodes())
     for old, new in zip(first.engines, second.engines, strict=True):
         set_state(new, checked(plain_state(old), new))
@@ -100,16 +101,15 @@ def test_two_optimizers_take_one_delayed_peer_together():
 
 
 def test_on_a_slow_link_it_also_takes_fewer_bits():
-    job = late_job(2.0).train(TRIAL + 1)
+    job = late_job(2.0).settle()
     assert (job.choice[1], job.has_one_peer) == ("int4", True)
 
 
 @pytest.mark.parametrize("transfer", [FAST, 0.75, 4.0])
 def test_without_late_peers_it_chooses_by_the_link_alone(transfer):
-    noise = np.random.default_rng(0).lognormal(0, 0.04, (TRIAL, 3))
+    noise = np.random.default_rng(0).lognormal(0, 0.04, (10 * TRIAL, 3))
     recipe, link = (
-        late_job(transfer, asked, multiples=noise, cluster=3).train(TRIAL)
-        for asked in (RECIPE, BOTH)
+        late_job(transfer, asked, multiples=noise, cluster=3).settle() for asked in (RECIPE, BOTH)
     )
     assert (recipe.choice, recipe.has_one_peer) == (link.choice, False)
     assert (recipe.choice == DEFAULT) == (transfer == FAST)
@@ -124,25 +124,26 @@ def test_given_segments_stay_and_the_older_options_ignore_late_peers():
 @pytest.mark.slow
 def test_it_returns_when_machines_are_punctual_again():
     job = late_job()
-    job.multiples[TRIAL:] = 1.0
+    job.multiples[2 * TRIAL :] = 1.0
     assert job.train(120).choice == DEFAULT
-    assert (job.has_one_peer, len(job.changes)) == (False, 2)
+    assert (job.has_one_peer, len(job.changes)) == (False, 1)
 
 
 @pytest.mark.slow
 def test_it_pays_no_accuracy_for_long_if_the_program_has_a_barrier_in_every_step():
     job = late_job()
     job.has_barrier = True
-    assert job.train(2 * TRIAL).choice == job.train(3 * TRIAL).choice == DEFAULT
+    assert job.settle().choice == job.train(3 * TRIAL).choice == DEFAULT
     assert not job.has_one_peer
 
 
-def test_a_job_without_auto_is_told_the_gain_that_auto_has():
-    job = late_job(asked=ExchangeConfig(*DEFAULT)).train(2 * TRIAL)
-    timeline = Timeline.of([[engine.tuner.timer.rank_samples()] for engine in job.engines])
-    gain = job.engines[0].tuner.gain_against_lateness(timeline)
-    assert gain.config == ExchangeConfig("delayed", None, "one")
-    assert not late_job().engines[0].tuner.gain_against_lateness(timeline)
+def test_a_job_without_auto_is_told_of_it_only_if_its_machines_are_late():
+    def would_gain(job):
+        samples = [[engine.tuner.timer.rank_samples()] for engine in job.train(2 * TRIAL).engines]
+        return late_machines._would_gain(job.engines[0], Timeline.of(samples))
+
+    assert would_gain(late_job(asked=ExchangeConfig(*DEFAULT)))
+    assert not would_gain(late_job(asked=ExchangeConfig(*DEFAULT), multiples=np.ones((99, NODES))))
 
 
 @pytest.mark.release

@@ -6,13 +6,14 @@ import numpy as np
 import pytest
 from tuned_job import LAYOUT, METHOD, RECIPE, TunedJob
 
-from gossip_hvd.engine.autotune.dry_run import DryRun
+from gossip_hvd.engine.autotune.tuner import ALARM
 from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods import AllReduce, Crossover, RoundedAllReduce
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.tuning.findings import DATA_SKEW, SHUFFLED_DATA, Finding
-from gossip_hvd.tuning.link_policy import TRIAL
+from gossip_hvd.tuning.config import ALL_REDUCES
+from gossip_hvd.tuning.findings import DATA_SKEW, QUANTIZATION_ERROR, SHUFFLED_DATA, Finding
+from gossip_hvd.tuning.policy import TRIAL
 from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 SHUFFLED = Finding(SHUFFLED_DATA, 6, "")
@@ -49,90 +50,102 @@ def until_all_reduce(job):
 def test_on_a_fast_link_it_keeps_the_exact_all_reduce():
     job = job_with(0.001, SHUFFLED, compute=1.0, cluster=2).train(2 * TRIAL)
     assert job.method == AllReduce()
-    assert job.said == ["auto keeps method='allreduce' for now: steps hardly wait for the link."]
+    (line,) = job.said
+    assert line.startswith("method='auto' keeps the exact all-reduce, since nothing else promises")
 
 
 def test_it_quantizes_the_all_reduce_where_that_hides_the_transfer():
     job = job_with(1.2, SHUFFLED, compute=1.0)
-    exact = job.train(TRIAL - 1).step_seconds()
-    assert job.train(TRIAL).method.needs.quantized
+    exact = job.train(3).step_seconds(2)
+    assert job.settle().method.needs.quantized
     assert job.step_seconds() < exact / 1.5
     assert "recipe='accurate'" in job.said[0]
 
 
-def test_on_a_slow_link_it_gossips_after_the_first_review():
+def test_on_a_slow_link_it_tries_gossip_after_the_all_reduces():
     job = job_with(SLOW, SHUFFLED)
-    assert job.train(TRIAL - 1).method == FOUR_BITS
+    assert job.train(TRIAL).method == FOUR_BITS
     before = job.step_seconds()
-    assert job.train(TRIAL).method == Crossover()
+    assert job.settle().method == Crossover()
     assert job.choice == ("delayed", "int4")
     assert job.step_seconds() < before / 1.5
-    assert "chosen method='crossover', timing='delayed', wire_dtype='int4'" in job.said[1]
+    (line,) = job.said
+    assert "uses gossip in 4 bits with a delay from step 12 on, so the nodes' weights now" in line
+    assert "pass method='crossover', timing='delayed', wire_dtype='int4' in place of" in line
 
 
 def test_the_printed_options_of_gossip_include_a_correction_that_is_in_effect():
     job = job_with(SLOW, SHUFFLED, cluster=2)
     for engine in job.engines:
         engine.tuner.optimizer = OptimizerKind.CORRECTED
-    assert job.train(TRIAL + 1).method == Crossover()
+    assert job.settle().method == Crossover()
     assert "wire_dtype='int4', lr_correction=True" in job.said[-1]
 
 
-def test_it_does_not_gossip_before_the_data_are_known_to_be_shuffled():
-    job = job_with(SLOW).train(3 * TRIAL + 1)
+def test_it_gossips_only_once_the_data_are_known_to_be_shuffled_however_late_that_is():
+    job = job_with(SLOW).train(12 * TRIAL)
     assert job.method == FOUR_BITS
     job.engines[0].tuner.take_finding(SHUFFLED)
-    assert job.train(TRIAL).method == Crossover()
-
-
-def test_it_says_so_if_the_checks_reach_no_verdict():
-    job = job_with(SLOW, cluster=2).train(7 * TRIAL)
-    assert job.method == FOUR_BITS
-    assert sum("do not show that the data are shuffled" in line for line in job.said) == 1
+    assert job.train(2 * ALARM).method == Crossover()
 
 
 def test_with_skew_it_never_gossips_and_says_so_once():
-    job = job_with(SLOW, SHUFFLED, SKEW).train(3 * TRIAL)
+    job = job_with(SLOW, SHUFFLED, SKEW).train(6 * TRIAL)
     (line,) = job.said
     assert job.method == FOUR_BITS
     assert "recipe='accurate', bits=4" in line
     assert line.endswith("will not gossip, since the nodes' data differ.")
 
 
-def test_an_all_reduce_makes_no_dry_run_until_its_steps_change(monkeypatch):
-    def count(self, clock):
-        dry_runs.append(len(job.ends))
-        return seconds(self, clock)
+def test_a_finding_that_changes_nothing_is_not_mentioned():
+    (line,) = job_with(0.001, SKEW, compute=1.0, cluster=2).train(4 * TRIAL).said
+    assert "gossip" not in line
 
-    dry_runs, seconds = [], DryRun.seconds
-    monkeypatch.setattr(DryRun, "seconds", count)
+
+def test_it_returns_to_the_exact_all_reduce_when_the_link_has_become_fast():
     job = job_with(SLOW, SKEW, cluster=2)
-    assert job.train(6 * TRIAL).method == FOUR_BITS
-    assert max(dry_runs) < 2 * TRIAL
+    assert job.train(3 * TRIAL).method == FOUR_BITS
     job.set_transfer(0.001)
-    assert job.train(12 * TRIAL).method == AllReduce()
+    assert job.train(8 * TRIAL).method == AllReduce()
 
 
 def test_it_does_not_gossip_if_the_optimizers_state_could_not_be_merged():
     job = job_with(SLOW, SHUFFLED)
     job.states[0].obstacle = "the state has 8 bits"
-    assert job.train(2 * TRIAL).method == FOUR_BITS
+    assert job.settle().method == FOUR_BITS
     assert job.said[0].endswith("since the state has 8 bits.")
 
 
+@pytest.mark.parametrize("rank", [0, 3])
+@pytest.mark.parametrize("steps", range(0, ALARM, 3))
+def test_a_finding_on_any_rank_ends_gossip_long_before_the_next_review(rank, steps):
+    job = job_with(SLOW, SHUFFLED).settle()
+    for engine in job.engines:
+        engine.tuner._rounds_to_review = 100
+    job.train(steps).engines[rank].tuner.take_finding(SKEW)
+    assert job.train(2 * ALARM).method == FOUR_BITS
+
+
+def test_it_takes_more_bits_where_the_error_of_few_is_too_large():
+    job = job_with(SLOW, SKEW).settle()
+    too_coarse = tuple(name for name in ALL_REDUCES if name not in ("allreduce", "accurate"))
+    job.engines[0].tuner.take_finding(Finding(QUANTIZATION_ERROR, 9, "they are coarse", too_coarse))
+    assert job.train(2 * ALARM).settle().method == RoundedAllReduce()
+    assert job.said[-1].endswith("It will not use fewer bits, since they are coarse.")
+
+
 @pytest.mark.parametrize("cause", ["skew", "a faster link"])
-def test_after_gossip_the_first_step_merges_weights_and_optimizer_state(cause):
-    job = job_with(SLOW, SHUFFLED, cluster=UNEVEN).train(TRIAL + 1)
+def test_the_last_step_of_gossip_merges_weights_and_optimizer_state(cause):
+    job = job_with(SLOW, SHUFFLED, cluster=UNEVEN).settle()
     assert job.method == Crossover()
     if cause == "skew":
         job.engines[0].tuner.take_finding(SKEW)
     else:
         job.set_transfer(0.001)
-    until_all_reduce(job)
-    job.simulation.fill(np.random.default_rng(1).normal(size=job.simulation.nodes().shape))
+    job.drain().simulation.fill(np.random.default_rng(1).normal(size=job.simulation.nodes().shape))
     mean = job.simulation.nodes().mean(axis=0)
     assert not any(one.has_equal_replicas for one in job.engines)
-    weights = job.train(1).simulation.nodes()
+    weights = until_all_reduce(job).simulation.nodes()
     assert all(one.has_equal_replicas for one in job.engines)
     assert (weights == weights[0]).all()
     np.testing.assert_allclose(weights[0], mean, atol=1e-6)
@@ -153,7 +166,7 @@ def test_a_merge_sends_no_weights_if_the_quantized_all_reduce_has_kept_them_equa
 
 
 def test_a_state_that_only_some_nodes_have_is_deleted_on_all():
-    job = job_with(SLOW, SHUFFLED).train(TRIAL + 1)
+    job = job_with(SLOW, SHUFFLED).settle()
     job.states[1].groups = [{}]
     job.engines[0].tuner.take_finding(SKEW)
     until_all_reduce(job).train(1)
@@ -163,24 +176,23 @@ def test_a_state_that_only_some_nodes_have_is_deleted_on_all():
 def test_late_machines_make_it_gossip_on_a_fast_link():
     job = job_with(0.001, SHUFFLED, cluster=8)
     job.multiples = np.where(np.random.default_rng(0).random((200, 8)) < 0.1, 5.0, 1.0)
-    assert job.train(4 * TRIAL).method == Crossover()
-    assert "late" in job.changes[0]
+    assert job.settle().method == Crossover()
+    assert job.has_one_peer or job.choice[0] == "delayed"
 
 
 def test_a_checkpoint_keeps_gossip_and_its_values():
-    first = job_with(SLOW, SHUFFLED).train(TRIAL + 3)
+    first = job_with(SLOW, SHUFFLED).settle()
     second = resumed(first, SLOW)
     assert first.train(4).choice == second.train(4).choice == ("delayed", "int4")
     assert np.array_equal(first.simulation.nodes(), second.simulation.nodes())
 
 
-def test_a_checkpoint_keeps_a_merge_that_is_due_and_the_finding():
-    first = job_with(SLOW, SHUFFLED).train(TRIAL + 1)
+def test_a_checkpoint_keeps_a_finding():
+    first = job_with(SLOW, SHUFFLED).settle()
     first.engines[0].tuner.take_finding(SKEW)
     second = resumed(until_all_reduce(first), SLOW)
     second.engines[0].tuner.take_finding(SHUFFLED)
-    assert second.train(1).states[0].groups[0]["step"] == 3
-    assert second.train(2 * TRIAL).method == FOUR_BITS
+    assert second.settle().method == FOUR_BITS
 
 
 @pytest.mark.parametrize(
@@ -202,5 +214,5 @@ def test_two_optimizers_have_one_method_and_the_findings_of_both():
     second = job_with(SLOW / 2, SHUFFLED, beside=first)
     assert first.train(3 * TRIAL).method == second.method == Crossover()
     second.engines[0].tuner.take_finding(SKEW)
-    assert until_all_reduce(first).train(3).method == second.method == FOUR_BITS
+    assert until_all_reduce(first).train(2 * ALARM).method == second.method == FOUR_BITS
     assert first.said[-1].endswith("since the nodes' data differ.")

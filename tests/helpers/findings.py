@@ -5,17 +5,17 @@ from __future__ import annotations
 from contextlib import contextmanager
 from unittest import mock
 
-from gossip_hvd.engine.autotune.method_tuner import MethodTuner
+from gossip_hvd.engine.autotune.tuner import Tuner
 
 
 @contextmanager
 def findings():
     """Yield a dictionary that gets, on rank 0, the step of the first finding of each topic."""
-    take_finding, steps = MethodTuner.take_finding, {}
+    take_finding, steps = Tuner.take_finding, {}
 
     def record(tuner, finding):
         steps.setdefault(finding.topic, finding.step)
         return take_finding(tuner, finding)
 
-    with mock.patch.object(MethodTuner, "take_finding", record):
+    with mock.patch.object(Tuner, "take_finding", record):
         yield steps

@@ -6,16 +6,18 @@ import json
 from functools import partial
 from types import SimpleNamespace
 
+from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.sampling.sampler import StepSampler
 from gossip_hvd.adapter.sampling.windows import Window
 
 
-def lone_check(kind, engine=None, *, auto=False, **session):
+def lone_check(kind, engine=None, *, auto=False, given=(), **session):
     """Return a check of this class on rank 0, and the list to which it adds what it says."""
     said = []
     method, session = SimpleNamespace(name="crossover"), SimpleNamespace(**session)
     sampler = SimpleNamespace(engine=engine, method=method, session=session, enabled=True)
     sampler.chooses_method, sampler.has_finding, sampler.undecided = auto, False, []
+    sampler.model = lambda: SimpleNamespace(engine=engine, options=EngineOptions(given=given))
     sampler.forbid_gossip = partial(StepSampler.forbid_gossip, sampler)
     checks = SimpleNamespace(sampler=sampler, on=True, may_advise=True)
 

@@ -29,6 +29,7 @@ from gossip_hvd.elastic.kept_state import KeepingNodes
 from gossip_hvd.elastic.view import View
 from gossip_hvd.engine.autotune.ratio_tuner import RatioTuner
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
+from gossip_hvd.engine.autotune.tuner import Tuner
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
@@ -128,7 +129,7 @@ class Training(Job):
         nodes.records, method = self.records, self.row.method.fitted(self.row.optimizer)
         tuner = None
         if AUTO in method.options().values() and method.needs.shared:
-            tuner = RatioTuner(lambda text: None, timer=RoundTimer(lambda: float(self.now)))
+            tuner = Tuner(ratio=RatioTuner(len), timer=RoundTimer(lambda: float(self.now)))
         return Engine(
             nodes.first_context(self.memories[rank]),
             method,

@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import contextmanager
 from unittest import mock
 
-from gossip_hvd.engine.autotune.method_tuner import MethodTuner
+from gossip_hvd.engine.autotune.tuner import Tuner
 from gossip_hvd.tuning.config import ExchangeConfig
-from gossip_hvd.tuning.link_policy import LinkState
+from gossip_hvd.tuning.policy import PolicyState
 
 GOSSIP = {
     "gossip": ExchangeConfig("backward", None),
@@ -24,12 +24,22 @@ def config_named(name):
 
 @contextmanager
 def scripted(schedule):
-    """Run ``schedule[n]`` from round n on, for n ≥ 1. No trial or finding changes the method."""
+    """Run ``schedule[n]`` from round n on. No trial or finding changes the method.
+
+    A job begins with our exact all-reduce, unless the schedule has round 0.
+    """
+    restart = Tuner.restart
+
+    def begin(tuner, rounds, chosen=None):
+        restart(tuner, rounds, chosen)
+        if tuner._chooses_method and not tuner.chosen:
+            tuner.state = PolicyState.start(tuner.state.candidates, config_named(first))
+            tuner._reconfigure(tuner.state.present)
 
     def after_round(tuner, number):
-        tuner.awaits_review, tuner._may_gossip = False, True
         if name := schedule.get(number + 1):
-            yield from tuner._enter(LinkState(tuner.state.candidates, config_named(name)))
+            yield from tuner._enter(PolicyState.start(tuner.state.candidates, config_named(name)))
 
-    with mock.patch.object(MethodTuner, "_after_round", after_round):
+    first = schedule.get(0, "allreduce")
+    with mock.patch.multiple(Tuner, restart=begin, _after_round=after_round, awaits_review=False):
         yield

@@ -7,30 +7,32 @@ from unittest import mock
 
 from benchmarks.delays import delays
 from gossip_hvd import messages
-from gossip_hvd.engine.autotune.dry_run import DryRun
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
 from gossip_hvd.engine.autotune.tuner import Tuner
 from gossip_hvd.job import session
 from gossip_hvd.tuning.measurements import RoundTimes, StepSample
-from gossip_hvd.tuning.step_time import StepModel
 
 
 @contextmanager
 def slow_link(compute: float, transfer: float):
-    """Rounds and dry runs are real, but take these seconds; yields what rank 0 is told.
+    """Rounds are real, but steps take as long as the model predicts; yields what rank 0 is told.
 
-    Create the optimizer inside.
+    Args:
+        compute: the seconds of the program's step.
+        transfer: those of one copy of the weights on the link; a function gives them by round.
     """
-    round_ends, seconds, told = RoundTimer.round_ends, DryRun.seconds, []
-    run_round, keep_sample, waits = Tuner.run_round, RoundTimer.keep_sample, {}
+    round_ends, keep_sample, told = RoundTimer.round_ends, RoundTimer.keep_sample, []
+    run_round, job_model, waits = Tuner.run_round, Tuner.job_model, {}
+
+    def as_large_model(tuner):
+        return job_model(tuner)._replace(is_tiny=False)
 
     def note_options(tuner, round_):
-        waits[tuner.timer] = transfer
-        methods = getattr(tuner, "_methods", None)
-        if chosen := tuner.state.present if methods else tuner.chosen:  # Steps are as predicted.
-            wire_dtype, nodes = tuner.state.candidates[0].wire_dtype, len(tuner.rounds.ctx.nodes)
-            model = StepModel(compute, transfer, wire_dtype, nodes=nodes, methods=methods)
-            waits[tuner.timer] = model.step(chosen) - compute
+        seconds = transfer(tuner.rounds.number) if callable(transfer) else transfer
+        waits[tuner.timer] = seconds
+        if tuner._auto:
+            model = tuner.job_model()._replace(compute=compute, transfer=seconds)
+            waits[tuner.timer] = model.step(tuner.state.present) - compute
         return run_round(tuner, round_)
 
     def end_slowly(timer):
@@ -42,14 +44,10 @@ def slow_link(compute: float, transfer: float):
             timer.samples[-1] = StepSample(number, 0.0, compute, waits[timer], 0.0)
         return is_kept
 
-    def run_slowly(dry_run, clock):
-        yield from seconds(dry_run, clock)
-        return transfer
-
     with (
-        mock.patch.object(Tuner, "run_round", note_options),
+        mock.patch.multiple(Tuner, run_round=note_options, job_model=as_large_model),
         mock.patch.multiple(RoundTimer, round_ends=end_slowly, keep_sample=keep_punctual),
-        mock.patch.object(DryRun, "seconds", run_slowly),
+        mock.patch("gossip_hvd.tuning.policy.CHANGED_RATE", float("inf")),  # That rate is real.
         mock.patch.object(messages, "inform", lambda _, text, **how: told.append(text)),
     ):
         yield told

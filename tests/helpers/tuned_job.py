@@ -1,4 +1,4 @@
-"""Runs engines with an ``LinkTuner`` in virtual time, on a link that a test may change."""
+"""Runs engines with a ``Tuner`` in virtual time, on a link that a test may change."""
 
 from __future__ import annotations
 
@@ -9,11 +9,10 @@ from virtual_steps import FORWARD, UnchangedValues
 
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.layout import Field, Layout
-from gossip_hvd.engine.autotune.link_tuner import LinkTuner
-from gossip_hvd.engine.autotune.method_tuner import MethodTuner
+from gossip_hvd.engine.autotune.model_group import JobTuners
 from gossip_hvd.engine.autotune.processor import CpuTimes
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
-from gossip_hvd.engine.autotune.tuner import JobTuners, Tuner
+from gossip_hvd.engine.autotune.tuner import AutoOptions, Tuner
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, plain_name
@@ -22,6 +21,7 @@ from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.simulated import Switchboard
 from gossip_hvd.transport.virtual_network import VirtualNetwork
 from gossip_hvd.tuning.config import ExchangeConfig
+from gossip_hvd.tuning.policy import TRIAL
 
 BOTH = ExchangeConfig("auto", "auto")
 RECIPE = ExchangeConfig("auto", "auto", "auto")
@@ -57,7 +57,6 @@ class TunedJob:
         overlaps: whether gradients are reported during backward.
         times_peers: whether late peers count, as they always do with ``RECIPE``.
         polling_thread: whether a step may leave its sends to a late receiver behind.
-        given: the names of the options that the program gives.
         beside: a job whose program also steps this model, after its own and on the same link.
 
     Attributes:
@@ -83,7 +82,6 @@ class TunedJob:
         times_peers=False,
         poll_interval=POLL_INTERVAL,
         polling_thread=False,
-        given=(),
         beside=None,
     ):
         if isinstance(cluster, int):
@@ -116,14 +114,13 @@ class TunedJob:
             ctx.sending.use_estimator_of(ctx.asking)
             say = len if rank else self.said.append
             how = {"timer": RoundTimer(clock, CpuTimes), "job": self.jobs[rank]}
-            if asked.method:
+            if "auto" in asked:
+                typed = "method='auto'" if asked.method else "recipe='auto'"
+                peers = times_peers or asked in (RECIPE, METHOD)
                 why = self.states[rank].why_no_merge
-                tuner = MethodTuner(method, asked, say, why_no_merge=why, **how)
-            elif "auto" in asked:
-                peers = times_peers or asked == RECIPE
-                tuner = LinkTuner(method, asked, say, times_peers=peers, **how)
+                tuner = Tuner(AutoOptions(method, asked, say, typed, peers, why), **how)
             else:
-                tuner, ctx = Tuner(given=given, **how), ctx.recut(wire_dtype=asked.wire_dtype)
+                tuner, ctx = Tuner(**how), ctx.recut(wire_dtype=asked.wire_dtype)
             self.engines[rank] = Engine(
                 ctx, method, timing=asked.timing, staleness=staleness, tuner=tuner
             )
@@ -154,7 +151,19 @@ class TunedJob:
 
     @property
     def changes(self):
-        return [line for line in self.said if "has chosen" in line]
+        return [line for line in self.said if " uses " in line]
+
+    def settle(self):
+        """Train until the trials have ended, and then three more steps."""
+
+        def steps_of(engine):
+            for _ in range(20 * TRIAL):
+                yield from self._steps(engine, 1)
+                if not engine.tuner.awaits_review:
+                    return (yield from self._steps(engine, 3))
+            raise AssertionError("its trials do not end")
+
+        return self._run([steps_of(engine) for engine in self.engines])
 
     def step_seconds(self, steps=3):
         """Return the mean of rank 0's last steps."""

@@ -10,6 +10,7 @@ from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.engine.autotune.ratio_tuner import RatioTuner
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
+from gossip_hvd.engine.autotune.tuner import Tuner
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
@@ -113,7 +114,7 @@ class TimedJob:
         network = VirtualNetwork(cluster.nodes, self.bandwidth, self.round_trip)
         board = Switchboard(size, slowest=0, network=network)
         for engine in simulation.engines if method.tunes(simulation.engines[0].state) else ():
-            engine.tuner = RatioTuner(say, timer=RoundTimer(network.clock))
+            engine.tuner = Tuner(ratio=RatioTuner(say), timer=RoundTimer(network.clock))
             engine.tuner.restart(engine.rounds)
         draw, ends = random.Random(seed), [[] for _ in range(size)]
         running = [self._train(one, board, draw, ends[one.ctx.rank]) for one in simulation.engines]

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from lone_check import lone_check, window_of
 
 from benchmarks.delays import delays
+from gossip_hvd.adapter.checks import late_machines
 from gossip_hvd.adapter.checks.late_machines import LateMachines
 from gossip_hvd.adapter.sampling.windows import plain_samples
 from gossip_hvd.engine.autotune.round_timer import KEPT
 from gossip_hvd.methods import Crossover
-from gossip_hvd.tuning.advice import Gain
 from gossip_hvd.tuning.config import ExchangeConfig, candidates
-from gossip_hvd.tuning.link_policy import TRIAL, LinkState, Measured, update
-from gossip_hvd.tuning.measurements import Processor, RankSamples, RecentSteps, StepSample
+from gossip_hvd.tuning.forecast import forecast
+from gossip_hvd.tuning.measurements import Processor, RankSamples, StepSample
+from gossip_hvd.tuning.policy import TRIAL
 from gossip_hvd.tuning.step_time import StepModel
 from gossip_hvd.tuning.stragglers import Timeline
 
@@ -52,13 +52,11 @@ def lateness(multiples, segments=18, **more):
     return found and found.lateness(METHOD, METHOD.start(multiples.shape[1], segments, 0))
 
 
-def chosen(multiples, present=DEFAULT, transfer=0.0, **more):
+def chosen(multiples, transfer=0.0, **more):
     late = lateness(multiples, **more)
     compute = late.compute if late else STEP
     model = StepModel(compute, transfer, hidden=0.6 * STEP, nodes=NODES, late=late)
-    waited = model.punctual_step(present) - compute
-    steps = RecentSteps(compute, waited, (waited,), compute)
-    return update(LinkState(CHOICES, present, reviews_needed=1), Measured(steps, model))[1].config
+    return forecast(CHOICES, model).config
 
 
 def noise(sigma, steps, seed):
@@ -83,8 +81,9 @@ def test_the_first_review_nearly_always_takes_one_peer(pattern):
 
 
 @pytest.mark.parametrize("pattern", ["jitter", "pauses"])
-def test_later_reviews_keep_one_delayed_peer(pattern):
-    assert {chosen(delays(pattern, KEPT, NODES, s), BOTH, segments=5) for s in range(5)} == {BOTH}
+def test_later_reviews_take_one_peer_with_all_bits(pattern):
+    found = {chosen(delays(pattern, KEPT, NODES, s), segments=5) for s in range(5)}
+    assert found <= {BOTH, ONE_PEER}
 
 
 def test_fewer_peers_come_before_a_delay_and_fewer_bits_beside_them():
@@ -142,9 +141,9 @@ def test_a_node_that_is_always_slower_is_named_and_changes_nothing():
     assert {timeline(multiples).slow_node for multiples in by_chance} == {None}
 
 
-def test_the_check_speaks_once_after_two_windows_and_its_messages_are_small():
-    tuner = SimpleNamespace(gain_against_lateness=lambda timeline: Gain(BOTH, 0.5, 0.3, 1.5, {}))
-    check, said = lone_check(LateMachines, SimpleNamespace(tuner=tuner))
+def test_the_check_speaks_once_after_two_windows_and_its_messages_are_small(monkeypatch):
+    monkeypatch.setattr(late_machines, "_would_gain", lambda engine, timeline: True)
+    check, said = lone_check(LateMachines)
     of_ranks = samples(delays("slow", KEPT, NODES) * noise(0.01, KEPT, 0))
     reports = [{"steps": plain_samples(mine)} for mine in of_ranks]
     assert len(json.dumps(reports[-1])) < 2500

@@ -1,10 +1,14 @@
-"""Tells a job whose machines are now and then late, once, which options would pay."""
+"""Tells a job whose machines are now and then late, once, that ``method="auto"`` would pay."""
 
 from __future__ import annotations
 
+from gossip_hvd.adapter.checks.auto_gain import would_gain
 from gossip_hvd.adapter.checks.check import Check
 from gossip_hvd.adapter.sampling.windows import Window
-from gossip_hvd.tuning.messages import gain_of_auto
+from gossip_hvd.engine.engine import Engine
+from gossip_hvd.tuning.measurements import RoundTimes
+from gossip_hvd.tuning.messages import try_auto
+from gossip_hvd.tuning.stragglers import Timeline
 
 
 class LateMachines(Check):
@@ -14,10 +18,23 @@ class LateMachines(Check):
     _would_gain = False
 
     def on_window(self, window: Window) -> None:  # noqa: D102
-        engine = self.sampler.engine
-        if not (self.checks.may_advise and engine and window.timeline):
+        model = self.sampler.model()
+        if not (self.checks.may_advise and model and window.timeline):
             return
-        gain = engine.tuner.gain_against_lateness(window.timeline)
-        before, self._would_gain = self._would_gain, bool(gain)
-        if gain and before:
-            self.checks.advise(f"this job's machines are now and then late. {gain_of_auto(gain)}")
+        if model.options.is_auto_recipe:
+            return
+        before, self._would_gain = self._would_gain, _would_gain(model.engine, window.timeline)
+        if before and self._would_gain:
+            advice = try_auto(model.options.given)
+            self.checks.advise(f"this job's machines are now and then late. {advice}")
+
+
+def _would_gain(engine: Engine, timeline: Timeline) -> bool:
+    job = engine.tuner.job_model()
+    if job.nodes != timeline.compute.shape[1] or not engine.method.needs.gossiped:
+        return False
+    if timeline.has_barrier() or not (late := timeline.lateness(engine.method, engine.state)):
+        return False
+    if not timeline.shows_wait(job._replace(late=late).late_wait(engine.tuner.config)):
+        return False
+    return would_gain(engine, RoundTimes(late.compute, 0.0, 0.0), late)

@@ -1,4 +1,4 @@
-"""Tells a job that waits long for its link, once, what ``recipe="auto"`` would gain.
+"""Tells a job that waits long for its link, once, that ``method="auto"`` would pay.
 
 The rank that comes last to a round waits for no peer, but still for the link. So only the shortest
 wait of any rank in any recent round is held against the link.
@@ -6,10 +6,11 @@ wait of any rank in any recent round is held against the link.
 
 from __future__ import annotations
 
+from gossip_hvd.adapter.checks.auto_gain import would_gain
 from gossip_hvd.adapter.checks.check import Check
 from gossip_hvd.adapter.sampling.windows import Window
 from gossip_hvd.tuning.measurements import RoundTimes
-from gossip_hvd.tuning.messages import gain_of_auto
+from gossip_hvd.tuning.messages import try_auto
 from gossip_hvd.tuning.rule import BRIEF
 
 LONG = 1 / 5
@@ -26,8 +27,10 @@ class LinkWait(Check):
     _was_long = False
 
     def on_window(self, window: Window) -> None:  # noqa: D102
-        engine, waits = self.sampler.engine, window.values("least_wait")
-        if not self.checks.may_advise or engine is None or None in waits:
+        model, waits = self.sampler.model(), window.values("least_wait")
+        if not self.checks.may_advise or model is None or None in waits:
+            return
+        if model.engine.tuner.changes_options:
             return
         least = min((RoundTimes(*one) for one in waits), key=lambda times: times.waited)
         arithmetic = max(window.values("arithmetic"))
@@ -38,6 +41,6 @@ class LinkWait(Check):
         was_long, self._was_long = self._was_long, is_long
         if not (is_long and was_long):
             return
-        if gain := engine.tuner.gain_on_link(least._replace(compute=compute)):
-            part, advice = min(1.0, least.waited / step), gain_of_auto(gain)
+        if would_gain(model.engine, least._replace(compute=compute)):
+            part, advice = min(1.0, least.waited / step), try_auto(model.options.given)
             self.checks.advise(f"this job waits for its link for {part:.0%} of its time. {advice}")

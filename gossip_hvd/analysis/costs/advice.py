@@ -1,6 +1,6 @@
 """Chooses a row of the table of choices from predicted or measured steps, and says why.
 
-The rule is ``tuning.rule.select``, by which ``recipe="auto"`` chooses too.
+What the ``"auto"`` options would choose comes from the job's own policy (``auto_choice.py``).
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any
 
+from gossip_hvd.analysis.costs.auto_choice import AutoStep, by_auto_method, by_auto_recipe
 from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.prediction import Prediction, Study
 from gossip_hvd.analysis.costs.speeds import Speeds
@@ -42,6 +43,7 @@ class Advice:
         reason: one or more sentences.
         rows: the rows of the table of choices that were compared, each with its prediction.
         auto: the one of these that ``recipe="auto"`` should choose; None if it has none of them.
+        auto_method: what ``method="auto"`` should choose; None if the job must not gossip.
 
     Example:
         >>> from gossip_hvd.costs import Job, Speeds, advise, predict
@@ -56,6 +58,7 @@ class Advice:
     reason: str
     rows: tuple[tuple[Choice, Prediction], ...] = ()
     auto: Choice | None = None
+    auto_method: AutoStep | None = None
 
     @property
     def row(self) -> Choice:
@@ -63,32 +66,28 @@ class Advice:
         return next(row for row, step in self.rows if step is self.choice)
 
     @property
-    def _suits_auto_method(self) -> bool:
+    def advises_auto_method(self) -> bool:
         """Whether the job may gossip, and the chosen row is a candidate of ``method="auto"``."""
-        may_gossip = any(not row.method.needs.replicated for row, _ in self.rows)
-        return may_gossip and (self.row.is_among_auto or self.row.method.needs.replicated)
+        if self.auto_method is None:
+            return False
+        return self.row.is_among_auto or self.row.method.needs.replicated
 
     @property
     def to_type(self) -> str:
         """``method='auto'`` if that can make this choice by itself; otherwise ``arguments``."""
-        return "method='auto'" if self._suits_auto_method else self.arguments
+        return "method='auto'" if self.advises_auto_method else self.arguments
 
     @property
     def about_auto(self) -> str:
         """A sentence on what ``method="auto"`` would do; empty if it does not suit the job."""
-        if self._suits_auto_method and self.row.method.needs.replicated:
-            return f"method='auto' should choose {self.arguments}."
-        if self.auto is None:
+        if (found := self.auto_method) is None:
             return ""
-        if self.row is self.auto:
-            return (
-                f"method='auto' should choose {self.arguments} if it gossips. It keeps a slower "
-                "all-reduce if gossip gains little or is unsafe for your job."
-            )
-        step = next(step for row, step in self.rows if row is self.auto)
+        condition = (
+            "" if found.row.method.needs.replicated else ", if your script and data allow it"
+        )
         return (
-            f"A step takes {in_words(self.choice.late)} with that, and {in_words(step.late)} with "
-            f"method='auto', if it gossips with {self.auto.text}."
+            f"method='auto' should choose {found.exchange}{condition}, with a step of "
+            f"{in_words(found.step.late)}."
         )
 
 
@@ -152,11 +151,11 @@ def among(
         for place, (row, step) in enumerate(rows)
         if link_is_slow or not row.method.needs.shared
     }
-    of_auto = {place: cost for place, cost in costs.items() if rows[place][0].is_among_auto}
-    auto = rows[select(of_auto)][0] if of_auto else None
+    auto = by_auto_recipe(rows, nodes, optimizer)
     chosen, choice = rows[select(costs)]
-    if auto and chosen.is_among_auto:
-        chosen, choice = rows[select(of_auto)]
+    if chosen.is_among_auto:
+        gossips = {place: cost for place, cost in costs.items() if rows[place][0].is_among_auto}
+        chosen, choice = rows[select(gossips)]
     found, (first, before) = [_takes(choice)], rows[0]
     if chosen is first:
         found.append(f"No other choice saves {MORE:.0%} of it.")
@@ -167,7 +166,8 @@ def among(
     if _waits_long(choice):
         remedy = HIGHER_RATIO if chosen.name == "sparse" else LAST_RESORT
         found.append(f"Even so a step waits long. {remedy}")
-    return Advice(choice, chosen.text, " ".join(found), tuple(rows), auto)
+    auto_row, auto_method = auto.row if auto else None, by_auto_method(rows, nodes, optimizer)
+    return Advice(choice, chosen.text, " ".join(found), tuple(rows), auto_row, auto_method)
 
 
 def advise(predictions: Sequence[Prediction]) -> Advice:

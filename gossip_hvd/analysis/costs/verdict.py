@@ -100,8 +100,11 @@ class Situation:
 
     @cached_property
     def for_script(self) -> Proposal:
-        """That choice, compared with one machine."""
-        return self._keeping_batches(self.advice.row, self.advice.choice)
+        """What the script gets by typing that advice, compared with one machine."""
+        advice = self.advice
+        if advice.auto_method and advice.advises_auto_method:
+            return self._keeping_batches(advice.auto_method.row, advice.auto_method.step)
+        return self._keeping_batches(advice.row, advice.choice)
 
     @cached_property
     def proposals(self) -> list[Proposal]:

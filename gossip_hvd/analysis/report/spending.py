@@ -13,12 +13,13 @@ from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.crossover import Crossover
 from gossip_hvd.methods.plan import BACKWARD, plain_name
 from gossip_hvd.methods.registry import METHODS, method_in, method_of
-from gossip_hvd.tuning.advice import gain, smaller_all_reduce
-from gossip_hvd.tuning.config import ExchangeConfig
-from gossip_hvd.tuning.measurements import RoundTimes
-from gossip_hvd.tuning.messages import LAST_RESORT, all_reduce_to_try, options_to_try
+from gossip_hvd.tuning.config import ALL_REDUCES, ExchangeConfig
+from gossip_hvd.tuning.forecast import gain_of_auto
+from gossip_hvd.tuning.measurements import RecentSteps
+from gossip_hvd.tuning.messages import LAST_RESORT, auto_would_take
+from gossip_hvd.tuning.policy import TRIAL
 from gossip_hvd.tuning.rule import LONG_WAIT
-from gossip_hvd.tuning.step_time import StepModel, longest_transfer
+from gossip_hvd.tuning.step_time import StepModel
 
 COMPUTING, GRADIENTS = "computing", "waiting for the node's gradients"
 MIXING, MESSAGES = "mixing", "waiting for messages"
@@ -114,7 +115,7 @@ def _method_in(model: Mapping[str, Any]) -> Method | None:
 
 
 def fewer_waits(model: Mapping[str, Any], ranks: Sequence[RankTimes], nodes: int) -> str:
-    """Say which options would shorten the wait for messages, by the rule of ``recipe="auto"``.
+    """Say how ``method="auto"`` would shorten the wait for messages, by that job's own policy.
 
     Args:
         model: the facts of the model that gossips.
@@ -125,14 +126,14 @@ def fewer_waits(model: Mapping[str, Any], ranks: Sequence[RankTimes], nodes: int
     config = ExchangeConfig(plain_name(str(model.get("timing"))), model.get("wire_dtype"))
     if config.wire_dtype is not None and str(config.wire_dtype).split("+")[0] not in CODECS:
         return LAST_RESORT  # The files are damaged, or of a later release.
-    spent = spending(ranks)
-    hidden = 0.0 if config.is_delayed else sum(one.hidden for one in ranks) / len(ranks)
-    step = RoundTimes(sum(spent.values()) - spent[MESSAGES], spent[MESSAGES], hidden)
-    transfer = longest_transfer(step, delayed=config.is_delayed)
-    times = StepModel(step.compute, transfer, config.wire_dtype, hidden=hidden, nodes=nodes)
     if method.needs.replicated:
-        row = smaller_all_reduce(method, times, config)
-        return all_reduce_to_try(row.text) if row else LAST_RESORT
-    if found := gain(method, config, (), times, step.compute + step.waited):
-        return options_to_try(found)
-    return LAST_RESORT if step.waited > LONG_WAIT * step.compute else NOTHING_FASTER
+        rows = (name for name, row in ALL_REDUCES.items() if row.method == method)
+        config = ExchangeConfig(BACKWARD, None, method=next(rows, None))
+    spent = spending(ranks)
+    step, waited = sum(spent.values()), spent[MESSAGES]
+    hidden = 0.0 if config.is_delayed else sum(one.hidden for one in ranks) / len(ranks)
+    steps = RecentSteps(step, step - waited, (waited,), TRIAL, hidden)
+    is_known = config.method or method.needs.gossiped  # The policy knows the bytes of no others.
+    if is_known and (found := gain_of_auto(config, steps, StepModel(nodes=max(nodes, 2)))):
+        return auto_would_take(found, step, all_reduces=method.needs.replicated)
+    return LAST_RESORT if waited > LONG_WAIT * steps.compute else NOTHING_FASTER

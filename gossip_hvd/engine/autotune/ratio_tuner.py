@@ -11,42 +11,37 @@ without a further message, and probe at once.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from dataclasses import replace
 from itertools import pairwise
 from statistics import median
-from typing import Any
 
-from gossip_hvd.engine.autotune.tuner import Tuner
-from gossip_hvd.engine.autotune.votes import vote
+from gossip_hvd.engine.autotune.votes import no_messages, vote
 from gossip_hvd.engine.flights.flight import Flight
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
+from gossip_hvd.engine.update import Update
 from gossip_hvd.engine.vote import anywhere_in_node
-from gossip_hvd.failures.waits import Subject
 from gossip_hvd.tuning import messages, ratio_policy
-from gossip_hvd.tuning.config import ExchangeConfig
 from gossip_hvd.tuning.probing import FEW_BYTES, TIMED_STEPS
 from gossip_hvd.tuning.ratio_policy import LinkProbe, RatioState
 
 
-class RatioTuner(Tuner):
+class RatioTuner:
     """Lets a method that ``tunes`` its bytes follow the link, for as long as the job runs.
 
     Args:
         say: is told each choice and its reason.
-        common: the arguments of ``Tuner``.
+
+    Attributes:
+        slowed: see ``Context``.
     """
 
-    changes_options = True
+    rounds: RoundRunner
+    _clock: Callable[[], float]
 
-    def __init__(self, say: Callable[[str], None], **common: Any) -> None:
-        super().__init__(**common)
+    def __init__(self, say: Callable[[str], None]) -> None:
         self._say = say
-
-    def restart(self, rounds: RoundRunner, chosen: ExchangeConfig | None = None) -> None:
-        """Forget the link, and probe it soon."""
-        super().restart(rounds)
         self._state, self._rounds_to_probe = RatioState(), TIMED_STEPS + 1
         self._round_ended: float | None = None
         self._steps: deque[float] = deque(maxlen=TIMED_STEPS)
@@ -55,12 +50,22 @@ class RatioTuner(Tuner):
         self._last_round: Flight | None = None
         self.slowed = False
 
-    def run_round(self, round_: Steps) -> Steps:
-        """Run the round that is due, which may be a probe."""
+    def restarted(self, rounds: RoundRunner, clock: Callable[[], float]) -> RatioTuner:
+        """Return one for these rounds, which knows nothing of the link and probes it soon."""
+        tuner = RatioTuner(self._say)
+        tuner.rounds, tuner._clock = rounds, clock
+        return tuner
+
+    def with_probes(self, round_: Steps) -> Steps:
+        """Return the steps of the round that is due, which may be a probe."""
         rounds = self.rounds
         self._rounds_to_probe -= 1
         tunes = rounds.method.tunes(rounds.state) and len(rounds.ctx.cluster.nodes) > 1
-        yield from super().run_round(self._with_probes(round_) if tunes else round_)
+        return self._with_probes(round_) if tunes else round_
+
+    def _wait_for_messages(self) -> Steps:
+        for flight in self.rounds.flying:
+            yield from Update(flight, self.rounds.progress).wait_for_messages()
 
     def _with_probes(self, round_: Steps) -> Steps:
         """Run a round; time the steps just before a probe, including the GPU's work."""
@@ -69,7 +74,7 @@ class RatioTuner(Tuner):
         yield from self._watch_steps()
         merging = 0.0
         if self._rounds_to_probe <= 0:
-            begin = self.timer.clock()
+            begin = self._clock()
             yield from self.rounds.apply_all()
             merging = self._now() - begin
             yield from self._vote()
@@ -79,7 +84,7 @@ class RatioTuner(Tuner):
 
     def _watch_steps(self) -> Steps:
         """Let this round's note say whether steps have slowed; probe if a note of the last did."""
-        self._starts.append(self.timer.clock())
+        self._starts.append(self._clock())
         steps = [end - start for start, end in pairwise(self._starts)]
         slowed = len(steps) == TIMED_STEPS and self._state.has_slowed(median(steps))
         if slowed:  # If the link is not the cause, this speed raises no further alarm.
@@ -93,25 +98,27 @@ class RatioTuner(Tuner):
     def _now(self) -> float:
         if (device := self.rounds.ctx.values.device) is not None:
             device.synchronize()
-        return self.timer.clock()
+        return self._clock()
 
     def _probe(self, round_: Steps, merging: float) -> Steps:
         """Run a round that follows a vote, and keep its times unless it is an exact mean."""
         rounds, ctx = self.rounds, self.rounds.ctx
-        begin, received = self.timer.clock(), ctx.record.bytes_received
+        begin, received = self._clock(), ctx.record.bytes_received
         yield from round_
         if not rounds.flying:
             return
         posted = self._now()
         yield from self._wait_for_messages()
+        link = ctx.asking.link
+        latency = link.round_trip / 2 if link.credit else 0.0
         stages = len(rounds.flying[0].spec.plan.stages)
         # The first node leaves a vote one way before the others, so its bytes come early in a pair.
         head_start = 1 if ctx.node == 0 else -1 if stages == 1 else 0
-        transfer = self.timer.clock() - posted - (stages + head_start) * self._latency
+        transfer = self._clock() - posted - (stages + head_start) * latency
         if ctx.record.bytes_received - received < FEW_BYTES:
             transfer = 0.0
         work = merging + posted - begin
-        self._probed = LinkProbe(median(self._steps), work, transfer, stages * self._latency)
+        self._probed = LinkProbe(median(self._steps), work, transfer, stages * latency)
 
     def _vote(self) -> Steps:
         """Wait for all ranks, and follow the largest times of the last round if it was a probe.
@@ -128,11 +135,7 @@ class RatioTuner(Tuner):
         self._state, after = ratio_policy.update(self._state, probe, method, before)
         self._rounds_to_probe = self._state.rounds_to_probe
         if after != before:
-            yield from rounds.membership.transaction(_nothing())
+            yield from rounds.membership.transaction(no_messages())
             rounds.state = after
             ratios = method.chosen(before), method.chosen(after)
             self._say(messages.changed_ratio(*ratios, probe, rounds.number))
-
-
-def _nothing() -> Generator[Subject, None, None]:
-    yield from ()

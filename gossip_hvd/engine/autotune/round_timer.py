@@ -48,7 +48,7 @@ class RoundTimer:
         self._began = self._ended = clock()
         self._cpu_at_begin = self._cpu_at_end = cpu_clock()
         self._cpu = CpuTimes()
-        self._own_work = self._polled = self._busy = 0.0
+        self._own_work = self._polled = self._host_wait = 0.0
 
     def backward_begins(self, stopwatch: Stopwatch | None = None) -> None:
         """Note that the first gradient of a step is ready; on a GPU, when ``stopwatch`` starts."""
@@ -67,22 +67,25 @@ class RoundTimer:
         self._own_work += self.clock() - began
 
     def round_begins(self, early: Flight | None, polled: float) -> None:
-        """Note that a round is due.
+        """Note that a round is due; a wait for the host library counts as a part of it.
 
         Args:
             early: its flight, if backward has started it.
             polled: the processor time of the polling thread so far.
         """
-        self._began, self._cpu_at_begin = self.clock(), self._cpu_clock()
+        now, self._cpu_at_begin = self.clock(), self._cpu_clock()
+        self._began = max(now - self._host_wait, self._ended)
+        computing = (self._began - self._ended) / (now - self._ended) if now > self._began else 1.0
+        self._host_wait = 0.0
         if (stopwatch := self._stopwatch) is not None:
             stopwatch.stop()
             self._stopped.append(stopwatch)
             self._stopwatch = None
-        self._cpu = self._cpu_at_begin.since(self._cpu_at_end)
+        used, queued = self._cpu_at_begin.since(self._cpu_at_end)
+        self._cpu = CpuTimes(computing * used, computing * queued)
         # That thread costs the program time only as far as the program has waited for a core.
         polling, self._polled = max(0.0, polled - self._polled), polled
         self._own_work += max(0.0, min(polling, self._cpu.queued))
-        self._busy = max(0.0, self._cpu.used - polling) + self._cpu.queued
         if early is not None:  # A loop whose steps cannot be predicted leaves the chunks waiting.
             stage = early.stages[0]
             self._overlaps = 2 * len(stage.waiting) <= len(stage.chunks)
@@ -94,9 +97,8 @@ class RoundTimer:
         hidden = min(self._seconds_after_first_gradient(), compute) if self._overlaps else 0.0
         self.alone = RoundTimes(compute, self.clock() - began, hidden, self._own_work)
         waited, own_work = self.alone.waited + others.waited, self._own_work + others.own_work
-        idle = max(0.0, compute - self._busy)
         hidden, queued = max(hidden, others.hidden), max(0.0, self._cpu.queued - own_work)
-        self.times.append(RoundTimes(compute, waited, hidden, own_work, idle, queued))
+        self.times.append(RoundTimes(compute, waited, hidden, own_work, queued))
         self._first_gradient, self._own_work = None, 0.0
         self._partners = RoundTimes(0.0, 0.0, 0.0)
 
@@ -113,7 +115,7 @@ class RoundTimer:
             return 0.0
         if self._seconds_on_device is not None:
             return self._seconds_on_device
-        return self._began - self._first_gradient
+        return max(0.0, self._began - self._first_gradient)
 
     def program_resumes(self) -> tuple[float, CpuTimes]:
         """Begin the next step; return the seconds and the processor time since ``round_begins``."""

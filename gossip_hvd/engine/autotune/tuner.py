@@ -1,292 +1,520 @@
-"""Runs and times the rounds of a model whose options are fixed; the base of the other tuners.
+"""Runs and times the rounds of a model, and changes them as ``tuning/policy.py`` decides.
 
-A job may have several models, such as the parts of one network under two optimizers. Their rounds
-hold up the same program and share its link. So their tuners know each other: no timer takes another
-model's round for computation, and models with the same options count as one.
+In a *review* the ranks vote on the times of their last steps and on what their checks have found.
+If steps wait at all, a ``LatenessVote`` then finds what late peers would cost each candidate. So
+all that a decision depends on is equal on all ranks, and a review without a change alters no value.
+Between reviews, a ``BackgroundVote`` tells all ranks of a new finding within ``2 · ALARM`` rounds.
+
+Of several models with the same options, the oldest reviews for all. Each of the others votes just
+after that on the choice that its ranks have seen, and takes it. So every model changes its options
+only by a vote of its own, in the same round on all ranks, in whatever order their steps come.
+
+Under fault tolerance a change between gossip and all-reduce is a transaction: all survivors make
+it, or none.
 """
 
 from __future__ import annotations
 
-import weakref
-from collections import deque
-from collections.abc import Collection, Mapping, Sequence
-from functools import cached_property
-from typing import Any
+import math
+from collections.abc import Callable, Generator, Hashable, Mapping, Sequence
+from dataclasses import replace
+from statistics import fmean
+from typing import Any, NamedTuple
 
-from gossip_hvd.engine.autotune.codec_timer import seconds_per_value
-from gossip_hvd.engine.autotune.delay_check import DelayCheck
-from gossip_hvd.engine.autotune.dry_run import PeerBytes
+from gossip_hvd.engine.autotune import saved_choice
+from gossip_hvd.engine.autotune.announcer import Announcer
+from gossip_hvd.engine.autotune.model_group import JobTuners
+from gossip_hvd.engine.autotune.ratio_tuner import RatioTuner
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
+from gossip_hvd.engine.autotune.step_window import StepWindow
+from gossip_hvd.engine.autotune.votes import BackgroundVote, LatenessVote, no_messages, vote
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
-from gossip_hvd.engine.update import Update
+from gossip_hvd.errors import CheckpointError
+from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.contract import Method
-from gossip_hvd.methods.plan import BACKWARD, WEIGHTS, Round, Stage, plain_name
-from gossip_hvd.tuning.advice import Gain, gain
-from gossip_hvd.tuning.config import ExchangeConfig
-from gossip_hvd.tuning.findings import Finding
-from gossip_hvd.tuning.measurements import CodecTimes, RoundTimes
+from gossip_hvd.methods.plan import BACKWARD, plain_name
+from gossip_hvd.methods.recipes import AUTO
+from gossip_hvd.tuning import policy
+from gossip_hvd.tuning.config import (
+    ALL_REDUCES,
+    HOST,
+    HOST_ALL_REDUCES,
+    ExchangeConfig,
+    HostLibrary,
+    candidates,
+)
+from gossip_hvd.tuning.findings import QUANTIZATION_ERROR, SHUFFLED_DATA, Finding
+from gossip_hvd.tuning.measurements import SMALLEST, Lateness, RecentSteps
+from gossip_hvd.tuning.messages import METHOD_AUTO, MeasuredChoice
+from gossip_hvd.tuning.policy import TRIAL, Evidence, PolicyState, Review
 from gossip_hvd.tuning.probing import FEW_BYTES
-from gossip_hvd.tuning.step_time import StepModel, longest_transfer
+from gossip_hvd.tuning.rule import is_notable
+from gossip_hvd.tuning.step_time import StepModel
 from gossip_hvd.tuning.steps_needed import OptimizerKind
-from gossip_hvd.tuning.stragglers import Timeline
+from gossip_hvd.tuning.stragglers import FEWEST_STEPS
 
-RECENT = 8
-"""Models train together if each has had a round during so many rounds of the other."""
+PURPOSE = "compare the times of their steps"
+
+ALARM = 8
+"""Rounds from one ``BackgroundVote`` to the next."""
+
+NAMES = (*HOST_ALL_REDUCES, *ALL_REDUCES)
 
 
-class JobTuners:
-    """The tuners of all models of this rank's job, the oldest first.
+class AutoOptions(NamedTuple):
+    """What a program leaves to the job, and what the job must know of its adapter for that.
 
     Attributes:
-        rounds: of all these models so far.
+        method: the job's own; with ``method="auto"`` the gossip to which it may change.
+        asked: what the program has given, or ``"auto"``.
+        say: is told each choice.
+        typed: the options that are ``"auto"``, as text.
+        times_peers: whether late peers count too; else the link alone.
+        why_no_merge: returns why the optimizer's state has no mean over nodes; empty if it has.
+        gossip_overlaps: whether the adapter can gossip during backward.
+        host: returns the library that can average over all ranks, or None.
+        number: of the model; equal on all ranks, and different for the job's successive models.
     """
 
-    def __init__(self) -> None:
-        self._tuners: list[weakref.ref[Tuner]] = []
-        self.rounds = 0
+    method: Method
+    asked: ExchangeConfig
+    say: Callable[[str], None]
+    typed: str = METHOD_AUTO
+    times_peers: bool = True
+    why_no_merge: Callable[[], str] = lambda: ""
+    gossip_overlaps: bool = True
+    host: Callable[[], HostLibrary | None] = lambda: None
+    number: int = 0
 
-    def add(self, tuner: Tuner) -> None:
-        """Add the newest model's."""
-        self._tuners = [*map(weakref.ref, (*self.living(), tuner))]
 
-    def living(self) -> list[Tuner]:
-        """Return those that the program has not deleted."""
-        return [tuner for reference in self._tuners if (tuner := reference())]
+class _Ballot(NamedTuple):
+    """One rank's part in the first vote of a review, and then the result of that vote.
+
+    Attributes:
+        steps: the last ones.
+        latency, bits, values, is_tiny: see ``StepModel``.
+        samples: how many ``StepSample`` the rank with the fewest has.
+        mean_wait: in these.
+        is_shuffled, forbids_gossip: see ``Evidence``.
+        ruled_out: for each of ``NAMES``, whether it is.
+        is_out_of_data: whether the rank only follows the steps of others.
+        leader_rounds: of this model, until an older one that reviews for it has done so again.
+        leader_choice: the place of that one's options among the candidates, from 1; else 0.
+    """
+
+    steps: RecentSteps
+    latency: float
+    bits: float
+    values: float
+    is_tiny: bool
+    samples: int
+    mean_wait: float
+    is_shuffled: bool
+    forbids_gossip: bool
+    ruled_out: tuple[bool, ...]
+    is_out_of_data: bool
+    leader_rounds: int
+    leader_choice: int
 
 
 class Tuner:
-    """Times the steps of one model on one rank, and says what other options would gain.
+    """Times the steps of one model on one rank; with ``auto`` it also changes how they exchange.
 
     Args:
-        given: the names of the options of ``ExchangeConfig`` that the program gives.
+        auto: None if timing, wire and method are fixed.
+        ratio: for ``compression_ratio="auto"``; otherwise None.
         optimizer: the kind of the model's.
         job: knows the other models; by default there are none.
         timer: by default one with the real clocks.
 
     Attributes:
         rounds: the engine's, from ``restart`` on.
-        changes_options: whether it may ever change them.
-        awaits_review: whether ``"auto"`` has yet to complete its first choice.
-        slowed: see ``Context``.
+        state: the policy's, from ``restart`` on, and only with ``auto``.
         overlaps_only_if_auto: whether this optimizer would block under ``timing="backward"``.
         is_out_of_data: whether this rank only follows the steps of others, as in ``join``.
     """
 
     rounds: RoundRunner
-    changes_options = awaits_review = slowed = overlaps_only_if_auto = is_out_of_data = False
+    state: PolicyState
+    overlaps_only_if_auto = is_out_of_data = False
 
     def __init__(
         self,
+        auto: AutoOptions | None = None,
         *,
-        given: Collection[str] = (),
+        ratio: RatioTuner | None = None,
         optimizer: OptimizerKind = OptimizerKind.SGD,
-        job: JobTuners | None = None,
+        job: JobTuners[Tuner] | None = None,
         timer: RoundTimer | None = None,
     ) -> None:
-        self._given, self.optimizer = given, optimizer
+        if auto and auto.method.needs.replicated:  # It has bits of its own.
+            wire_dtype = None if auto.asked.wire_dtype == AUTO else auto.asked.wire_dtype
+            auto = auto._replace(asked=auto.asked._replace(wire_dtype=wire_dtype))
+        self._auto, self._ratio, self.optimizer = auto, ratio, optimizer
         self._job, self.timer = job or JobTuners(), timer or RoundTimer()
-        self._turns: deque[int] = deque(maxlen=RECENT + 1)  # ``JobTuners.rounds`` at its own
-        self._delay_check = DelayCheck()
         self._job.add(self)
+        self._evidence = self._reviewed = Evidence()  # this rank's; all ranks' at the last review
+        self._gossips = self._has_chosen = False
+        self._lost = 0.0
+        self._alarm: BackgroundVote | None = None
+        if auto is not None:
+            self._host = auto.host() if auto.asked.method else None
+            host = self._host.name if self._host else ""
+            self._announcer = Announcer(auto.method, auto.typed, host, auto.say)
+
+    # What other code asks ----------------------------------------------------------------------
+
+    @property
+    def changes_options(self) -> bool:
+        """Whether the options of the rounds may ever change."""
+        return self._auto is not None or self._ratio is not None
 
     @property
     def chosen(self) -> ExchangeConfig | None:
-        """The options that the job has chosen; None if it has made no choice."""
-        return None
-
-    def restart(self, rounds: RoundRunner, chosen: ExchangeConfig | None = None) -> None:
-        """Forget the link, and go on with this choice; all ranks call, with nothing in flight."""
-        self.rounds = rounds
-
-    def saved_in(self, plain: Mapping[str, Any]) -> ExchangeConfig | None:
-        """Return the choice in a saved state; None if it has none that this job may use."""
-        return None
-
-    def take_finding(self, finding: Finding) -> bool:
-        """Take what a check has found; return whether the job acts on it, and needs no warning."""
-        return False
-
-    # Only ``MethodTuner`` has a state beside its choice ----------------------------------------
-
-    def stored(self) -> list[Any]:
-        """Return what a resumed job or a new node must know, as plain values."""
-        return []
-
-    def stored_in(self, plain: Mapping[str, Any]) -> list[Any]:
-        """Return the result of ``stored`` in a saved state."""
-        return []
-
-    def take_over(self, stored: Sequence[Any]) -> None:
-        """Go on from the result of ``stored``; ``restart`` must follow."""
+        """The options that the job has chosen, perhaps for a trial; None before any choice."""
+        return self.state.present if self._has_chosen else None
 
     @property
-    def merge_after(self) -> int | None:
-        """The first round of all-reduce after gossip, until the replicas are merged; else None."""
-        return None
-
-    def note_resume(self) -> None:
-        """Note that the nodes go on with equal weights, but maybe with states of their own."""
-
-    def note_merge(self) -> None:
-        """Note that all nodes have the same weights and the same state of their optimizers."""
-
-    # A round -----------------------------------------------------------------------------------
-
-    def run_round(self, round_: Steps) -> Steps:
-        """Run the round that is due, and time it."""
-        number = self.rounds.number
-        self.timer.round_begins(self.rounds.early, self.rounds.progress.cpu_seconds)
-        yield from round_
-        self.timer.round_ends()
-        yield from self._after_round(number)
-        seconds, cpu = self.timer.program_resumes()
-        self._delay_check.note_round(self.rounds, self.timer.alone, cpu.used)
-        self._job.rounds += 1
-        self._turns.append(self._job.rounds)
-        for other in self._job.living():
-            if other is not self and other._turns:
-                other.timer.leave_out(seconds, cpu)
-                if other._asked == self._asked:
-                    other.timer.add_partner(self.timer.alone)
-
-    def _after_round(self, number: int) -> Steps:
-        self.timer.keep_sample(number)
-        return iter(())
-
-    # The job's other models --------------------------------------------------------------------
+    def choice(self) -> MeasuredChoice | None:
+        """The result of the last trials; None before they have ended, and with fixed options."""
+        return self.leader._announcer.choice if self._auto else None
 
     @property
-    def _asked(self) -> object:
-        """A value that is equal for the models that count as one."""
-        return self.rounds.method.name, self._config
-
-    def _group(self) -> dict[Tuner, float]:
-        """Return the models that count as one, the oldest first, with their rounds in one of ours.
-
-        Ranks may differ in the result, so nothing but a vote may depend on it.
-        """
-        found = {}
-        for other in self._job.living():
-            if other is self:
-                found[other] = 1.0
-            elif self._trains_with(other) and other._asked == self._asked:
-                found[other] = self._spacing / other._spacing
-        return found
-
-    def _trains_with(self, other: Tuner) -> bool:
-        if min(len(self._turns), len(other._turns)) < 2:
-            return False
-        return other._turns[-1] > self._turns[0] and other._spacing <= RECENT * self._spacing
+    def awaits_review(self) -> bool:
+        """Whether trials are under way, so that these steps say little about the job."""
+        return self._auto is not None and not self.leader.state.is_settled
 
     @property
-    def _spacing(self) -> float:
-        """The rounds of all models from one of this model's rounds to the next."""
-        return (self._turns[-1] - self._turns[0]) / (len(self._turns) - 1)
-
-    def _load(self) -> float:
-        """Return the bytes of the whole group in a step, over those of this model."""
-        own = self.rounds.ctx.layout.nbytes
-        total = sum(rate * one.rounds.ctx.layout.nbytes for one, rate in self._group().items())
-        return total / own if own else 1.0
-
-    # What this rank knows of a step by itself --------------------------------------------------
+    def slowed(self) -> bool:
+        """See ``Context``."""
+        return self._ratio is not None and self._ratio.slowed
 
     @property
-    def _config(self) -> ExchangeConfig:
-        """The options with which the rounds run."""
+    def config(self) -> ExchangeConfig:
+        """The timing and the wire with which the rounds run."""
         rounds = self.rounds
         timing = BACKWARD if rounds.backward else plain_name(rounds.timing)
         return ExchangeConfig(timing, rounds.ctx.wire_dtype)
 
-    def _tunable_stages(self, plan: Round | None) -> list[Stage]:
-        """Return the stages that depend on timing and wire; exact means of weights always block."""
-        stages, is_replicated = plan.stages if plan else (), self.rounds.method.needs.replicated
-        return [stage for stage in stages if stage.rule == "mix" or is_replicated]
+    @property
+    def group_key(self) -> Hashable:
+        """A value that is equal for the models that count as one."""
+        if self._auto is None:
+            return self.rounds.method.name, self.config
+        return self._auto.method.name, self._auto.asked
 
-    def _model(self, step: RoundTimes, nbytes: float, sent: float) -> StepModel:
-        """Return a model of this rank's step, with the longest transfer that fits its wait.
+    @property
+    def leader(self) -> Tuner:
+        """The tuner of the oldest of these models, as far as this rank knows."""
+        return next(iter(self._job.group_of(self)))
 
-        Args:
-            step: the times with the present options.
-            nbytes: of a round of the whole group, on the wire that the model is to assume.
-            sent: bytes of that round on the present wire.
-        """
-        ctx, method = self.rounds.ctx, self._modelled_method
-        values = sum(field.size for field in ctx.layout.fields)
-        itemsize = sum(field.nbytes for field in ctx.layout.fields) / values if values else 1.0
-        transfer = longest_transfer(step, delayed=self.rounds.scheduler.delayed)
+    def job_model(self) -> StepModel:
+        """Return what this rank knows of the job beside the times of its steps."""
+        rounds, auto = self.rounds, self._auto
+        ctx, method = rounds.ctx, auto.method if auto else rounds.method
+        fields = [
+            one for tuner in self._job.group_of(self) for one in tuner.rounds.ctx.layout.fields
+        ]
+        values, nbytes = sum(one.size for one in fields), sum(one.nbytes for one in fields)
+        link = ctx.asking.link
         model = StepModel(
-            step.compute,
-            transfer * nbytes / max(sent, 1),
-            bits=8 * itemsize,
-            latency=self._latency,
-            hidden=step.hidden,
-            idle=step.idle,
+            bits=8 * nbytes / values if values else 8,
+            is_tiny=nbytes < FEW_BYTES,
+            latency=link.round_trip / 2 if link.credit else 0.0,
+            values=values,
             nodes=len(ctx.nodes),
             optimizer=self.optimizer,
+            chooses_method=self._chooses_method,
+            gossip_overlaps=auto is None or auto.gossip_overlaps,
+            compresses=ctx.fp16,
             drift_correction=ctx.drift_correction,
         )
-        if method.needs.replicated:  # Both stages have a latency.
-            plans = (one.plan(self.rounds.state, 0, ctx.node) for one in (method, method.delayed()))
-            bits, delayed_bits = (plan.stages[0].bits or 32 for plan in plans)
-            return model._replace(
-                latency=2 * model.latency, split=delayed_bits / bits, values=values
-            )
-        if ctx.values.device is not None:  # A GPU's arithmetic shows only in measured steps.
+        if not method.needs.replicated:
             return model
-        codec = CodecTimes(*(seconds * nbytes / itemsize for seconds in self._seconds_per_value))
-        return model._replace(codec=codec)
+        plans = (one.plan(rounds.state, 0, ctx.node) for one in (method, method.delayed()))
+        bits, delayed_bits = (plan.stages[0].bits or 32 for plan in plans)
+        return model._replace(latency=2 * model.latency, split=delayed_bits / bits)  # two stages
+
+    def take_finding(self, finding: Finding) -> bool:
+        """Take what a check has found; return whether the job acts on it, and needs no warning."""
+        if not self._chooses_method:
+            return False
+        evidence = self._evidence
+        if finding.topic == SHUFFLED_DATA:
+            self._evidence = evidence._replace(is_shuffled=True)
+        elif finding.topic != QUANTIZATION_ERROR:
+            self._forbid_gossip(finding.reason)
+        elif not evidence.ruled_out.issuperset(finding.too_coarse):
+            self._evidence = evidence._replace(
+                ruled_out=evidence.ruled_out.union(finding.too_coarse)
+            )
+            self._announcer.against_bits = finding.reason
+        return True
+
+    def _forbid_gossip(self, cause: str) -> None:
+        if not self._evidence.forbids_gossip:
+            self._evidence = self._evidence._replace(forbids_gossip=True)
+            self._announcer.against_gossip = cause
 
     @property
-    def _modelled_method(self) -> Method:
-        """The method whose bytes ``StepModel.transfer`` stands for."""
-        return self.rounds.method
+    def _chooses_method(self) -> bool:
+        return self._auto is not None and bool(self._auto.asked.method)
 
-    @cached_property
-    def _seconds_per_value(self) -> CodecTimes:
-        return seconds_per_value(self.timer.clock)
+    # Checkpoints, and nodes that join ----------------------------------------------------------
 
-    @property
-    def _latency(self) -> float:
-        link = self.rounds.ctx.asking.link
-        return link.round_trip / 2 if link.credit else 0.0
+    def restart(self, rounds: RoundRunner, chosen: ExchangeConfig | None = None) -> None:
+        """Forget all times, and go on with this choice, or else with the same kind of method.
 
-    def _wait_for_messages(self) -> Steps:
-        for flight in self.rounds.flying:
-            yield from Update(flight, self.rounds.progress).wait_for_messages()
+        All ranks must call, with nothing in flight.
+        """
+        self.rounds, auto = rounds, self._auto
+        if self._ratio is not None:
+            self._ratio = self._ratio.restarted(rounds, self.timer.clock)
+        if auto is None:
+            return
+        configs = candidates(auto.asked, auto.method, len(rounds.ctx.nodes), self._host)
+        if chosen is None and self._gossips:
+            chosen = next(one for one in configs if not one.method)
+        self.state = replace(PolicyState.start(configs, chosen), lost=self._lost)
+        self._has_chosen, self._rounds_to_review = chosen is not None, self.state.rounds_to_review
+        self._window, self._lateness_vote = StepWindow(), LatenessVote(auto.method)
+        self._samples, self._alarm = 0, None
+        self._reconfigure(self.state.present)
+        if self._gossips:  # It would not have begun otherwise.
+            self._evidence = self._evidence._replace(is_shuffled=True)
 
-    # What ``recipe="auto"`` would gain; only the oldest model of a group says it ---------------
+    def stored(self) -> list[Any]:
+        """Return what a resumed job or a new node must know beside its choice, as plain values."""
+        if not self._chooses_method:
+            return []
+        return saved_choice.stored_evidence(self._evidence, gossips=self._gossips)
 
-    @property
-    def _advises(self) -> bool:
-        return not self.rounds.staleness and next(iter(self._group())) is self
+    def take_over(self, stored: Sequence[Any]) -> None:
+        """Go on from the result of ``stored``; ``restart`` must follow. No finding is forgotten."""
+        if stored:
+            self._gossips, _, is_shuffled, forbids = stored
+            forbids = forbids or self._evidence.forbids_gossip
+            self._evidence = self._evidence._replace(
+                is_shuffled=is_shuffled, forbids_gossip=forbids
+            )
 
-    def gain_on_link(self, step: RoundTimes) -> Gain | None:
-        """Return what other options would gain if the link causes this wait; None if little."""
-        rounds, method = self.rounds, self.rounds.method
-        if self.changes_options or not self._advises or WEIGHTS not in method.needs.gossiped:
+    def stored_in(self, plain: Mapping[str, Any]) -> list[Any]:
+        """Return the result of ``stored`` in a saved state.
+
+        Raises:
+            CheckpointError: if it is damaged, or has gossiped although this job must not.
+        """
+        auto = self._auto
+        if auto is None or not self._chooses_method:
+            return []
+        stored = saved_choice.stored_in(plain, auto.method.name)
+        if stored[0] and (cause := auto.why_no_merge()):
+            raise CheckpointError(
+                f"the saved run has gossiped, and method='auto' cannot go on from it: {cause}. "
+                f"Resume with method={auto.method.name!r}."
+            )
+        return stored
+
+    def saved_in(self, plain: Mapping[str, Any]) -> ExchangeConfig | None:
+        """Return the choice in a saved state; None if it has none that this job may use."""
+        if self._auto is None:
             return None
-        stages = self._tunable_stages(rounds.last_plan)
-        whole = self._load() * PeerBytes.of(rounds.ctx, stages, in_memory=True).nbytes
-        sent = self._load() * PeerBytes.of(rounds.ctx, stages, in_memory=False).nbytes
-        if whole < FEW_BYTES:
-            return None
-        model = self._model(step, whole, sent)
-        return gain(method, self._config, self._given, model, step.compute + step.waited)
+        return saved_choice.saved_choice(plain, self._auto.asked, self.state.candidates)
 
-    def gain_against_lateness(self, timeline: Timeline) -> Gain | None:
-        """Return what other options would gain against these late peers; None if little."""
-        rounds, method, config = self.rounds, self.rounds.method, self._config
-        nodes = len(rounds.ctx.nodes)
-        if not (self._advises and method.needs.gossiped) or nodes != timeline.compute.shape[1]:
-            return None
-        if timeline.has_barrier() or not (late := timeline.lateness(method, rounds.state)):
-            return None
-        model = StepModel(late.compute, 0.0, config.wire_dtype, late=late, nodes=nodes)
-        model = model._replace(
-            optimizer=self.optimizer, drift_correction=self.rounds.ctx.drift_correction
+    # A round -----------------------------------------------------------------------------------
+
+    def run_round(self, round_: Steps) -> Steps:
+        """Run the round that is due, time it, and review the options if that is due too."""
+        rounds, timer = self.rounds, self.timer
+        number, device = rounds.number, rounds.ctx.values.device
+        # A delayed all-reduce would lose its late gradients by a return.
+        reviews = self._auto is not None and not rounds.method.reduces_late(rounds.timing)
+        is_timed = not (device and reviews) or self._rounds_to_review <= TRIAL
+        if device and reviews and is_timed:
+            device.synchronize()  # The host is ahead, and would take the GPU's work for a wait.
+        timer.round_begins(rounds.early, rounds.progress.cpu_seconds)
+        yield from self._ratio.with_probes(round_) if self._ratio else round_
+        timer.round_ends()
+        is_sampled = is_timed and timer.keep_sample(number)
+        if reviews:
+            self._count_step(is_timed=is_timed, is_sampled=is_sampled)
+            for subject in self._after_round(number):
+                rounds.poll()  # A peer may need a delayed round before it gets here.
+                yield subject
+        seconds, cpu = timer.program_resumes()
+        self._job.note_round(self, seconds, cpu)
+
+    def _count_step(self, *, is_timed: bool, is_sampled: bool) -> None:
+        rounds, step = self.rounds, self.timer.times[-1]
+        if rounds.ctx.values.device:  # The host's work may be hidden behind the GPU's.
+            step = step._replace(own_work=0.0)
+        stages = rounds.last_plan.stages if rounds.last_plan else ()
+        mixes = rounds.method.needs.replicated or any(stage.rule == "mix" for stage in stages)
+        mixes = mixes and bool(rounds.ctx.layout.nbytes)
+        is_delayed = self.state.present.is_delayed
+        self._window.add(step if is_timed else None, mixes=mixes, is_delayed=is_delayed)
+        self._samples += is_sampled
+        self._rounds_to_review -= 1
+
+    def _after_round(self, number: int) -> Steps:
+        if self._alarm is not None:
+            self._alarm.poll()
+        is_alarmed = number % ALARM == 0 and (yield from self._hear_alarm())
+        if self._rounds_to_review <= 0 or (is_alarmed and self.state.is_settled):
+            yield from self._review()
+        can_find = self._chooses_method and self.state.present.method != HOST
+        if number % ALARM == 0 and can_find and self._auto is not None:
+            self._alarm = BackgroundVote(self.rounds.ctx, self._auto.number, self._has_news())
+
+    def _has_news(self) -> bool:
+        """Whether this rank knows of a new finding, or of another choice of the leader."""
+        if (leader := self.leader) is not self:
+            return leader.state.present != self.state.present
+        return self._evidence_of_group() != self._reviewed
+
+    def _hear_alarm(self) -> Generator[Subject, None, bool]:
+        yield from self.finish_vote()
+        alarm, self._alarm = self._alarm, None
+        return alarm is not None and alarm.result
+
+    def finish_vote(self) -> Steps:
+        """Complete the messages under way; all ranks must call."""
+        return self._alarm.finish() if self._alarm else iter(())
+
+    # A review ----------------------------------------------------------------------------------
+
+    def _review(self) -> Steps:
+        """Vote, ask the policy, and do as it says."""
+        state = self.state
+        smallest = (*SMALLEST, "samples", "is_tiny")
+        agreed = yield from vote(self.rounds, self._ballot(), PURPOSE, smallest)
+        evidence = self._reviewed = _evidence_in(agreed)
+        self._add_evidence(evidence)
+        if agreed.is_out_of_data:  # Gossip would spread the weights of a node that has no data.
+            self._window.begin(0)
+            yield from self._enter(replace(state, is_first_look=False, rounds_to_review=TRIAL))
+        elif agreed.leader_rounds:
+            yield from self._enter(self._as_follower(agreed, evidence))
+        elif agreed.steps.timed < (1 if state.is_first_look else 2):
+            yield from self._enter(policy.postponed(state))
+        else:
+            late = yield from self._vote_on_lateness(agreed)
+            job = self.job_model()._replace(
+                latency=agreed.latency,
+                bits=agreed.bits,
+                values=agreed.values,
+                is_tiny=agreed.is_tiny,
+                late=late,
+            )
+            yield from self._decide(
+                Review(agreed.steps.of_average_rank(), job, evidence, self.rounds.number)
+            )
+
+    def _decide(self, review: Review) -> Steps:
+        state = policy.update(self.state, review)
+        yield from self._enter(state)
+        if state.is_settled:
+            self._has_chosen = True
+            self._window.keep_last(2)
+            rounds, sees_backward = self.rounds, self.timer.sees_backward
+            overlaps = rounds.backward and sees_backward and not self.overlaps_only_if_auto
+            self._announcer.announce(state, review, rounds, self._since, overlaps=overlaps)
+
+    def _ballot(self) -> _Ballot:
+        evidence, job = self._evidence_of_group(), self.job_model()
+        samples = [*self.timer.samples][-self._samples :] if self._samples else []
+        leader, rate = next(iter(self._job.group_of(self).items()))
+        leader_rounds = leader_choice = 0
+        if leader is not self:
+            configs, present = self.state.candidates, leader.state.present
+            leader_rounds = max(1, math.ceil(leader._rounds_to_review / rate))
+            leader_choice = configs.index(present) + 1 if present in configs else 0
+        return _Ballot(
+            steps=self._window.recent_steps(self.rounds.ctx.asking.link.rate),
+            latency=job.latency,
+            bits=job.bits,
+            values=job.values,
+            is_tiny=job.is_tiny,
+            samples=len(samples),
+            mean_wait=fmean(one.waited for one in samples) if samples else 0.0,
+            is_shuffled=evidence.is_shuffled,
+            forbids_gossip=evidence.forbids_gossip,
+            ruled_out=tuple(name in evidence.ruled_out for name in NAMES),
+            is_out_of_data=self.is_out_of_data,
+            leader_rounds=leader_rounds,
+            leader_choice=leader_choice,
         )
-        if not timeline.shows_wait(model.late_wait(config)):
+
+    def _evidence_of_group(self) -> Evidence:
+        """Return what this rank knows; models that train together have one method."""
+        if not self._chooses_method:
+            return self._evidence
+        for one in self._job.group_of(self):
+            assert one._auto is not None
+            if cause := not one._evidence.forbids_gossip and one._auto.why_no_merge():
+                one._forbid_gossip(cause)
+            if one._evidence.forbids_gossip:
+                self._forbid_gossip(one._announcer.against_gossip)
+            if not one._evidence.ruled_out <= self._evidence.ruled_out:
+                self._announcer.against_bits = one._announcer.against_bits
+                self._add_evidence(Evidence(ruled_out=one._evidence.ruled_out))
+            if self._host and not one._auto.host():
+                self._add_evidence(Evidence(ruled_out=frozenset(HOST_ALL_REDUCES)))
+        return self._evidence
+
+    def _add_evidence(self, more: Evidence) -> None:
+        known = self._evidence
+        self._evidence = Evidence(
+            known.is_shuffled or more.is_shuffled,
+            known.forbids_gossip or more.forbids_gossip,
+            known.ruled_out | more.ruled_out,
+        )
+
+    def _vote_on_lateness(self, agreed: _Ballot) -> Generator[Subject, None, Lateness | None]:
+        """Return what late peers cost; without a message if they cannot be the cause of a wait."""
+        first, present = self.state.candidates[0], self.state.present
+        is_first = (present.timing, present.segments) == (first.timing, first.segments)
+        if not (self._auto and self._auto.times_peers) or agreed.samples < FEWEST_STEPS:
             return None
-        return gain(method, config, self._given, model, model.step(config))
+        if is_first and not is_notable(agreed.mean_wait, agreed.steps.compute):
+            return None
+        samples = self.timer.rank_samples(agreed.samples)
+        return (yield from self._lateness_vote.run(self.rounds, samples, must_show=is_first))
+
+    def _as_follower(self, agreed: _Ballot, evidence: Evidence) -> PolicyState:
+        """Return a state with the choice of the older model, unless this one knows better."""
+        state = self.state
+        chosen = (
+            state.candidates[agreed.leader_choice - 1] if agreed.leader_choice else state.present
+        )
+        if evidence.forbids_gossip and not chosen.method:
+            chosen = state.present
+        following = PolicyState.start(state.candidates, chosen)
+        self._has_chosen = True
+        usual = agreed.steps if agreed.steps.timed else None
+        return replace(
+            following, usual=usual, is_first_look=False, rounds_to_review=agreed.leader_rounds
+        )
+
+    def _enter(self, state: PolicyState) -> Steps:
+        """Run the next rounds as a job would that was given the options of this state."""
+        rounds, config = self.rounds, state.present
+        if config != self.state.present:
+            yield from rounds.apply_all()
+            if bool(config.method) != bool(self.state.present.method):
+                yield from rounds.membership.transaction(no_messages())
+            self._reconfigure(config)
+            self._window.begin(state.warm_up)
+            self._has_chosen = True
+        self.state, self._rounds_to_review, self._lost = state, state.rounds_to_review, state.lost
+
+    def _reconfigure(self, config: ExchangeConfig) -> None:
+        self.rounds.reconfigure(config)
+        self._gossips = self._chooses_method and not config.method
+        self._since = self.rounds.number
+
+
+def _evidence_in(agreed: _Ballot) -> Evidence:
+    ruled_out = (name for name, is_out in zip(NAMES, agreed.ruled_out, strict=True) if is_out)
+    return Evidence(bool(agreed.is_shuffled), bool(agreed.forbids_gossip), frozenset(ruled_out))

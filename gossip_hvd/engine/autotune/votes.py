@@ -8,8 +8,10 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.progress import Steps
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.rounds import RoundRunner
-from gossip_hvd.engine.vote import largest_everywhere
+from gossip_hvd.engine.vote import Agreement, largest_everywhere
 from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
@@ -18,6 +20,9 @@ from gossip_hvd.tuning.measurements import Lateness, Processor, RankSamples, Ste
 from gossip_hvd.tuning.stragglers import Timeline
 
 PURPOSE = "compare the times of their steps"
+
+FIRST_TAG, TAGS = 34, 32
+"""Of a ``BackgroundVote``; other votes and ``lr_correction`` use lower tags."""
 
 Record = TypeVar("Record", bound=tuple[Any, ...])
 
@@ -60,6 +65,49 @@ def _filled(like: Any, numbers: Iterator[float]) -> Any:
     return getattr(type(like), "_make", tuple)([_filled(item, numbers) for item in like])
 
 
+def no_messages() -> Generator[Subject, None, None]:
+    """Send nothing: this is the content of a transaction that only makes ranks act together."""
+    yield from ()
+
+
+class BackgroundVote:
+    """Finds whether any rank says yes, while the job trains on. It is no barrier.
+
+    Args:
+        ctx: this rank's.
+        model_number: equal on all ranks; a later model gets the wire of a deleted one.
+        yes: this rank's answer.
+    """
+
+    def __init__(self, ctx: RankContext, model_number: int, yes: bool) -> None:
+        self._answer = np.array([yes])
+        tag = tag_of("vote", 0, 0, FIRST_TAG + model_number % TAGS)
+        self._steps = _largest_by_root(ctx, self._answer, tag)
+        self.poll()
+
+    @property
+    def result(self) -> bool:
+        """Whether any rank has said yes; it holds after ``finish``."""
+        return bool(self._answer[0])
+
+    def poll(self) -> None:
+        """Move the messages, without waiting."""
+        next(self._steps, None)
+
+    def finish(self) -> Steps:
+        """Wait for the result."""
+        while (subject := next(self._steps, None)) is not None:
+            yield subject
+
+
+def _largest_by_root(ctx: RankContext, numbers: Array, tag: int) -> Steps:
+    root, *others = sorted(rank for node in ctx.nodes for rank in node)
+    children, parent = (others, []) if ctx.rank == root else ([], [root])
+    agreement = Agreement(ctx, 0, "say what their checks have found", in_node=False)
+    yield from agreement.largest(numbers, tag, children, parent)
+    yield from agreement.largest(numbers, tag, parent, children)
+
+
 class _Verdict(NamedTuple):
     """What the lowest rank has found; the others vote zeros."""
 
@@ -72,13 +120,10 @@ class LatenessVote:
 
     Args:
         method: whose rounds are replayed.
-
-    Attributes:
-        has_barrier: whether the program waits for all ranks in every step, as far as is known.
     """
 
     def __init__(self, method: Method) -> None:
-        self._method, self.has_barrier = method, False
+        self._method, self._has_barrier = method, False
 
     def run(
         self, rounds: RoundRunner, samples: RankSamples, *, must_show: bool
@@ -92,13 +137,13 @@ class LatenessVote:
                 waited about as long as the replay of that pattern.
         """
         rows = yield from _Gathering(rounds, _packed(samples)).rows()
-        found, self.has_barrier = None, self.has_barrier and bool(rows)
+        found, self._has_barrier = None, self._has_barrier and bool(rows)
         if rows:
             nodes = [[_unpacked(rows[rank]) for rank in node] for node in rounds.ctx.nodes]
             found = self._judge(rounds, Timeline.of(nodes), must_show=must_show)
-        mine = _Verdict(self.has_barrier, found or Lateness(0.0, 0.0, 0.0, 0.0, 0.0))
+        mine = _Verdict(self._has_barrier, found or Lateness(0.0, 0.0, 0.0, 0.0, 0.0))
         verdict = yield from vote(rounds, mine, PURPOSE)
-        self.has_barrier = bool(verdict.has_barrier)
+        self._has_barrier = bool(verdict.has_barrier)
         return verdict.late if any(verdict.late) else None
 
     def _judge(
@@ -108,8 +153,8 @@ class LatenessVote:
             return None
         # With many peers a round is nearly a barrier itself, and hides the program's.
         if (has_barrier := timeline.has_barrier()) is not None:
-            self.has_barrier = has_barrier
-        late = None if self.has_barrier else timeline.lateness(self._method, rounds.state)
+            self._has_barrier = has_barrier
+        late = None if self._has_barrier else timeline.lateness(self._method, rounds.state)
         return late if late and (not must_show or timeline.shows_wait(late.many_peers)) else None
 
 

@@ -16,7 +16,7 @@ from gossip_hvd.failures.events import Event
 from gossip_hvd.job.first_lines import tell_first_rounds
 from gossip_hvd.methods import Crossover, LocalSGD, Method
 from gossip_hvd.simulate import Simulation
-from gossip_hvd.tuning.link_policy import TRIAL
+from gossip_hvd.tuning.policy import TRIAL
 
 
 def events(*found: tuple[float, str, int, int]) -> list[Event]:

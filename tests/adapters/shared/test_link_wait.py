@@ -1,4 +1,4 @@
-"""A job without ``"auto"`` is told once what it would gain, but only if its link is the cause."""
+"""A job without ``"auto"`` is told once to try it, but only if its link is the cause."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ import re
 
 import pytest
 from lone_check import lone_check, window_of
-from tuned_job import POLL_INTERVAL, TunedJob
+from tuned_job import TunedJob
 
+from gossip_hvd.adapter.checks.auto_gain import would_gain
 from gossip_hvd.adapter.checks.link_wait import LinkWait
 from gossip_hvd.engine.autotune.processor import CpuTimes
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
@@ -18,9 +19,9 @@ from gossip_hvd.tuning.measurements import RoundTimes
 DEFAULT = ExchangeConfig("backward", None)
 
 
-def told(job, windows=3, arithmetic=0.0):
+def told(job, windows=3, arithmetic=0.0, given=()):
     """Return what rank 0 says after the ranks have reported these steps so many times."""
-    check, said = lone_check(LinkWait, job.train(8).engines[0])
+    check, said = lone_check(LinkWait, job.train(8).engines[0], given=given)
     measured = {"step_seconds": job.step_seconds(6), "compute_seconds": job.compute}
     common = {"measured": measured, "arithmetic": arithmetic}
     reports = [common | {"least_wait": one.tuner.timer.least_wait()} for one in job.engines]
@@ -29,35 +30,27 @@ def told(job, windows=3, arithmetic=0.0):
     return said
 
 
-def test_the_gain_that_it_names_is_that_of_auto():
+def test_it_says_for_how_long_the_job_waits_and_what_to_try():
     (line,) = told(TunedJob(0.7, asked=DEFAULT))
-    assert line.endswith("by timing='backward', wire_dtype='int4'.")
-    predicted = float(re.search(r"should take (\d+) ms", line)[1]) / 1000
-    polls = 9 * POLL_INTERVAL  # Request, data and answer each wait for up to three.
-    assert predicted <= TunedJob(0.7).train(14).step_seconds() <= predicted + polls
+    assert re.match(r"this job waits for its link for [5-7]\d% of its time", line)
+    assert line.endswith("or add recipe='auto' to keep your method.")
 
 
-@pytest.mark.parametrize(
-    ("transfer", "asked", "given", "typed", "chosen"),
-    [
-        (0.7, ("blocking", None), ["timing"], "", "timing='blocking', wire_dtype='int4'"),
-        (0.5, ("backward", "bfloat16"), ["wire_dtype"], "", "'delayed', wire_dtype='bfloat16'"),
-        (4, ("backward", "float16"), ["wire_dtype"], " in place of wire_dtype='float16'", "'int4'"),
-    ],
-)
-def test_it_knows_the_options_that_were_given(transfer, asked, given, typed, chosen):
-    (line,) = told(TunedJob(transfer, cluster=2, asked=ExchangeConfig(*asked), given=given))
+@pytest.mark.parametrize("asked", [("blocking", None), ("backward", "bfloat16")])
+def test_it_names_the_options_that_would_keep_the_job_from_choosing(asked):
+    given = ("wire_dtype",) if asked[1] else ("timing",)
+    (line,) = told(TunedJob(0.7, cluster=2, asked=ExchangeConfig(*asked)), given=given)
     assert "Try method='auto'" in line
-    assert f"keep your method: with recipe='auto'{typed} it should" in line
-    assert line.endswith(f"{chosen}.")
+    assert f"Leave out {given[0]}," in line
 
 
 def test_of_two_optimizers_only_the_first_advises():
     first = TunedJob(0.4, asked=DEFAULT)
     second = TunedJob(0.4, asked=DEFAULT, beside=first)
     assert len(told(first)) == 1
-    tuner = second.engines[0].tuner
-    assert tuner.gain_on_link(tuner.timer.least_wait()) is None
+    least = [job.engines[0].tuner.timer.least_wait() for job in (first, second)]
+    assert would_gain(first.engines[0], least[0])
+    assert not would_gain(second.engines[0], least[1])
 
 
 def test_one_slow_backward_pass_does_not_shorten_the_wait():
@@ -89,10 +82,15 @@ def test_otherwise_it_is_silent(transfer, asked, how):
     assert not told(TunedJob(transfer, cluster=2, asked=asked), **how)
 
 
-def test_a_step_is_idle_while_the_program_neither_uses_a_core_nor_waits_for_one():
-    now, cpu = [0.0], [CpuTimes()]
-    timer = RoundTimer(lambda: now[0], lambda: cpu[0])
-    now[0], cpu[0] = 8.0, CpuTimes(used=5.0, queued=1.0)
-    timer.round_begins(None, polled=3.0)
-    timer.round_ends()
-    assert timer.times[-1].idle == 8.0 - (5.0 - 3.0) - 1.0
+def test_a_wait_for_the_host_library_is_no_computation():
+    now = [0.0]
+    timer = RoundTimer(lambda: now[0], lambda: CpuTimes(used=now[0]))
+    for _ in range(2):
+        now[0] += 8.0
+        timer.waited_for_host(6.0)
+        timer.round_begins(None, polled=0.0)
+        timer.round_ends()
+        timer.keep_sample(0)
+        timer.program_resumes()
+    assert timer.times[-1][:2] == (2.0, 6.0)
+    assert timer.samples[-1].cpu == 2.0

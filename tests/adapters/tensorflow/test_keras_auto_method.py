@@ -15,7 +15,7 @@ from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.tuning.findings import DATA_SKEW, Finding
-from gossip_hvd.tuning.link_policy import TRIAL
+from gossip_hvd.tuning.policy import TRIAL
 
 pytestmark = pytest.mark.oldest
 

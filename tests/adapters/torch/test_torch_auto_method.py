@@ -17,10 +17,11 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.adapter import engine_factory
 from gossip_hvd.adapter import options as adapter_options
 from gossip_hvd.advice import advise_for_attach
+from gossip_hvd.engine.autotune.tuner import ALARM
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.operations.compat import GradScaler
 from gossip_hvd.tuning.findings import DATA_SKEW, Finding
-from gossip_hvd.tuning.link_policy import TRIAL
+from gossip_hvd.tuning.policy import TRIAL
 
 pytestmark = pytest.mark.large_model
 
@@ -59,14 +60,15 @@ class Training:
         return self
 
     def until_gossip(self):
-        for _ in range(4):
-            if self.train(TRIAL).gossip.method.name == "crossover":
-                return self.train(3)
+        for _ in range(6 * TRIAL):
+            choice = self.train(1).gossip.choice
+            if choice and choice.gossips:
+                return self
         raise AssertionError("it goes on with all-reduce")
 
     def until_all_reduce(self):
         self.gossip.engine.tuner.take_finding(Finding(DATA_SKEW, 0, "the data have changed"))
-        for _ in range(TRIAL):
+        for _ in range(2 * ALARM):
             if self.train(1).gossip.method.needs.replicated:
                 return self
         raise AssertionError("it goes on with gossip")
@@ -82,13 +84,17 @@ class Training:
 
 
 @on_ranks([Job(2), Job(3, "node", 2)])
-def test_on_a_fast_link_it_has_the_bits_of_the_all_reduce(me: Rank) -> None:
+def test_on_a_fast_link_it_stays_with_horovod(me: Rank) -> None:
     for op in (hvd.Average, hvd.Sum):
         with slow_link(*FAST) as told:
             auto = Training(me, op=op).train(2 * TRIAL)
             exact = Training(me, op=op, method="allreduce").train(2 * TRIAL)
-        assert torch.equal(auto.values, exact.values)
-        assert "auto keeps method='allreduce' for now: steps hardly wait for the link." in told
+        torch.testing.assert_close(auto.values, exact.values, rtol=1e-3, atol=1e-5)
+        assert auto.gossip.bytes_sent == 0
+        assert any(line.startswith("method='auto' keeps Horovod's all-reduce") for line in told)
+        choice = auto.gossip.choice
+        assert (choice.exchange, choice.gossips, choice.since) == (choice.baseline, False, 0)
+        assert choice.step == choice.baseline_step == pytest.approx(1.0, rel=0.01)
 
 
 @on_ranks([Job(2), Job(3, "node", 2)])
@@ -160,19 +166,6 @@ class Scaled(Training):
         self.scaler.scale(self.loss() * (torch.inf if self.overflows else 1)).backward()
         self.scaler.step(self.optimizer)
         self.scaler.update()
-
-
-@pytest.mark.skipif(not hasattr(torch.amp, "GradScaler"), reason="no loss scaler for the CPU")
-@on_ranks([Job(2)])
-def test_the_merge_gives_all_nodes_one_loss_scale(me: Rank) -> None:
-    with slow_link(*SLOW):
-        run = Scaled(me)
-        run.scaler = GradScaler("cpu", 1024.0)
-        run.until_gossip().overflows = me.rank == 1
-        run.train(1).overflows = False
-        assert me.gather(run.scaler.get_scale()) == [1024, 512]
-        assert run.until_all_reduce().train(4).is_equal_everywhere
-    assert me.gather(run.scaler.get_scale()) == [1024, 1024]
 
 
 @on_ranks([Job(2)])

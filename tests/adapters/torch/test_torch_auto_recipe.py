@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from unittest import mock
 
 import pytest
@@ -17,7 +18,7 @@ from gossip_hvd import messages
 from gossip_hvd.advice import advise_for_attach
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.large_batch import LARS
-from gossip_hvd.tuning.link_policy import TRIAL
+from gossip_hvd.tuning.policy import TRIAL
 
 pytestmark = pytest.mark.large_model
 
@@ -26,7 +27,7 @@ def wrapped(model, optimizer, **options):
     return hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options).gossip
 
 
-def trained(me, wrap=wrapped, steps=TRIAL + 2, each_step=lambda: None, **options):
+def trained(me, wrap=wrapped, steps=2 * TRIAL + 2, each_step=lambda: None, **options):
     """Return the merged weights, and the bytes of the last step."""
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(64, 64), torch.nn.Linear(64, 64))
@@ -63,12 +64,12 @@ def test_each_way_in_sends_fewer_bits_on_a_slow_link(me: Rank) -> None:
     for weights, sent in runs:
         assert sent < whole / 4
         torch.testing.assert_close(weights, default, rtol=0, atol=0.01)
-    typed = "auto has chosen timing='backward', wire_dtype='int4' from round 8 on"
+    typed = "recipe='auto' uses gossip in 4 bits from step 9 on. A step takes 1.04 s, and 1.3 s"
     assert sum(line.startswith(typed) for line in told) == len(runs)
 
 
 @on_ranks([Job(2)])
-def test_a_job_without_auto_says_once_what_it_would_gain(me: Rank) -> None:
+def test_a_job_without_auto_says_once_that_it_waits_for_its_link(me: Rank) -> None:
     messages.forget("options", "no overlap", "auto recipe")  # Other checks share this job.
     with slow_link(2.0, 1.0) as told, paced(2.0, 3.0) as pass_step:
         trained(me, steps=24, each_step=lambda: (pass_step(), me.settle()))
@@ -85,9 +86,8 @@ def test_each_way_in_takes_one_peer_against_late_machines_unless_segments_are_gi
         trained(me, recipe="auto", segments="blocks")
         trained(me, timing="auto", wire_dtype="auto")
     advise_for_attach(False)
-    chosen = [line.partition(" from round 8")[0] for line in told if "has chosen" in line]
-    one_peer = "auto has chosen segments='one', timing='delayed'"
-    assert chosen == [one_peer, one_peer, "auto has chosen timing='delayed'"]
+    chosen = [re.search("pass (.*) in place", line)[1] for line in told if " uses " in line]
+    assert chosen == [*2 * ["segments='one', timing='delayed'"], "timing='delayed'"]
 
 
 @on_ranks([Job(4)])
@@ -96,7 +96,7 @@ def test_a_job_without_auto_says_once_what_would_pay_against_late_machines(me: R
         trained(me, steps=42, each_step=lambda: (pass_step(), me.settle()))
     lines = [line for line in told if "now and then late" in line]
     assert len(lines) == (me.rank == 0)
-    assert all(one.endswith("by segments='one', timing='delayed'.") for one in lines)
+    assert all("Try method='auto'" in one for one in lines)
 
 
 @on_ranks([Job(4)])
@@ -107,7 +107,7 @@ def test_auto_names_a_machine_that_is_always_slower_and_changes_nothing(me: Rank
         mock.patch.object(messages, "warn") as warn,
     ):
         trained(me, steps=24, each_step=lambda: (pass_step(), me.settle()), recipe="auto")
-    assert not [line for line in told if "has chosen" in line]
+    assert not [line for line in told if " uses " in line]
     warnings = [call.args[1] for call in warn.call_args_list if call.args[0] == "slow machine"]
     assert bool(warnings) == (me.rank == 0)
     for text in warnings:
@@ -117,11 +117,11 @@ def test_auto_names_a_machine_that_is_always_slower_and_changes_nothing(me: Rank
 
 
 @on_ranks([Job(2)])
-def test_the_printed_timing_lets_lars_overlap_as_it_does_under_auto(me: Rank) -> None:
+def test_the_printed_timing_of_lars_is_one_that_leaves_nothing_to_choose(me: Rank) -> None:
     def lars(model, _, **options):
         optimizer = LARS(model.parameters(), 0.1)
         gossip = wrapped(model, optimizer, **options)
-        for _ in range(TRIAL + 2):
+        for _ in range(2 * TRIAL):
             optimizer.zero_grad()
             model(torch.randn(4, 64)).square().mean().backward()
             optimizer.step()
@@ -129,4 +129,4 @@ def test_the_printed_timing_lets_lars_overlap_as_it_does_under_auto(me: Rank) ->
 
     with slow_link(1.0, 0.3) as told:
         trained(me, lars, steps=1, recipe="auto")
-    assert sum("has chosen timing='auto', wire_dtype='int4'" in line for line in told) == 1
+    assert sum("pass timing='blocking', wire_dtype='int4'" in line for line in told) == 1

@@ -25,8 +25,8 @@ from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.compression.codec import Side
 from gossip_hvd.compression.sparse import TopK
 from gossip_hvd.engine.arithmetic.device_stage import runs_on_device
-from gossip_hvd.engine.autotune.link_tuner import LinkTuner
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
+from gossip_hvd.engine.autotune.tuner import AutoOptions, Tuner
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flights.flight_state import FlightState
 from gossip_hvd.engine.rank_context import RankContext
@@ -262,9 +262,8 @@ def test_auto_counts_queued_work_as_computation() -> None:
     with a_card() as device:
         nodes = Nodes(device, Crossover(), "atc", node_size=1)
     ctx, seconds = nodes.sim.engines[0].ctx, []
-    tuner = LinkTuner(
-        Crossover(), ExchangeConfig("auto", "auto"), print, timer=RoundTimer(lambda: sum(seconds))
-    )
+    auto = AutoOptions(Crossover(), ExchangeConfig("auto", "auto"), print)
+    tuner = Tuner(auto, timer=RoundTimer(lambda: sum(seconds)))
     engine = Engine(ctx, Crossover(), tuner=tuner)
     nodes.sim.engines[0] = engine
     tuner._rounds_to_review = 2

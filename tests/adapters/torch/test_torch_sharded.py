@@ -254,7 +254,7 @@ def test_the_gpu_path_auto_tuning_and_a_rank_without_any_weights(me: Rank):
         compare(me, fully)
     run = Run(fully, timing="auto", wire_dtype="auto").train(10)
     assert len(set(me.gather(str(run.gossip.engine.tuner.chosen))) - {"None"}) == 1
-    with slow_link(1.0, 8.0), mock.patch("gossip_hvd.engine.autotune.link_tuner.FEW_BYTES", 0):
+    with slow_link(1.0, 8.0):
         run = Run(fully, recipe="auto").train(17)  # The second review finds a round in flight.
     assert run.gossip.engine.tuner.chosen == ("delayed", "int4", None, None)
     for options in ({}, {"timing": "delayed", "wire_dtype": "int8"}, {"recipe": "accurate"}):
@@ -300,15 +300,14 @@ def test_the_auto_method_finds_skew_and_rare_rows_in_the_shards(me: Rank):
     torch.manual_seed(1 + me.node)
     shift = torch.randn(64)
     torch.manual_seed(100 + me.rank)
-    with mock.patch("gossip_hvd.engine.autotune.link_tuner.FEW_BYTES", 0):
-        gossips, _ = choice(nn.Linear(64, 64), points)
-        assert gossips
-        gossips, told = choice(nn.Linear(64, 64), partial(points, shift))
-        assert not gossips
-        assert "the nodes' data differ" in told
-        gossips, told = choice(nn.Embedding(4000, 64), tokens)
-        assert not gossips
-        assert "of the 2000 rows of '0.weight[:2000]'" in told
+    gossips, _ = choice(nn.Linear(64, 64), points)
+    assert gossips
+    gossips, told = choice(nn.Linear(64, 64), partial(points, shift))
+    assert not gossips
+    assert "the nodes' data differ" in told
+    gossips, told = choice(nn.Embedding(4000, 64), tokens)
+    assert not gossips
+    assert "of the 2000 rows of '0.weight[:2000]'" in told
 
 
 @pytest.mark.extended

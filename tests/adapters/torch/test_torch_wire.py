@@ -9,12 +9,12 @@ import pytest
 import torch
 from rank import Rank
 from ranks import Job, on_ranks
+from slow_link import slow_link
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.job import session
 from gossip_hvd.transport.mpi import MpiWire
-from gossip_hvd.tuning import link_policy
 
 
 def exchanged(rank: Rank, sent: int, due: int) -> None:
@@ -80,9 +80,8 @@ def test_auto_changes_timing_and_wire_and_a_saved_state_keeps_them(rank: Rank) -
             optimizer.step()
 
     (first, old), (second, new) = made(), made()
-    with pytest.MonkeyPatch.context() as patch:  # as if the link were very slow
-        patch.setattr(link_policy, "_wanted", lambda state, *_, **__: state.candidates[-1])
-        train(first, old, link_policy.TRIAL + 2)
+    with slow_link(1.0, 50.0):
+        train(first, old, 10)
     saved = old.gossip.state_dict()
     assert saved["chosen"] == {"timing": "awc", "wire_dtype": "int4"}
     second.data.copy_(first)

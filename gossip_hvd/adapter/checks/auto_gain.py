@@ -1,0 +1,26 @@
+"""Asks the policy whether ``method="auto"`` would gain anything for a job with fixed options."""
+
+from __future__ import annotations
+
+from gossip_hvd.engine.engine import Engine
+from gossip_hvd.methods.plan import WEIGHTS
+from gossip_hvd.tuning.forecast import gain_of_auto
+from gossip_hvd.tuning.measurements import Lateness, RecentSteps, RoundTimes
+from gossip_hvd.tuning.policy import TRIAL
+
+
+def would_gain(engine: Engine, step: RoundTimes, late: Lateness | None = None) -> bool:
+    """Return whether to advise it; of several models with the same options, only the oldest does.
+
+    Args:
+        engine: the job's.
+        step: the times of the rank that waits least.
+        late: what late peers cost.
+    """
+    tuner = engine.tuner
+    if engine.staleness or tuner.leader is not tuner or WEIGHTS not in engine.method.needs.gossiped:
+        return False
+    steps = RecentSteps(
+        step.compute + step.waited, step.compute, (step.waited,), TRIAL, step.hidden
+    )
+    return gain_of_auto(tuner.config, steps, tuner.job_model()._replace(late=late)) is not None

@@ -1,0 +1,109 @@
+"""Tells the user what ``"auto"`` options have kept, whenever trials end with another result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from gossip_hvd.engine.rounds import RoundRunner
+from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.plan import BACKWARD, BLOCKING
+from gossip_hvd.tuning import messages
+from gossip_hvd.tuning.config import ExchangeConfig
+from gossip_hvd.tuning.estimates import Estimates
+from gossip_hvd.tuning.messages import MeasuredChoice
+from gossip_hvd.tuning.policy import PolicyState, Review
+from gossip_hvd.tuning.steps_needed import OptimizerKind
+
+
+class Announcer:
+    """Puts the policy's results into words, for one model.
+
+    Args:
+        method: the job's own.
+        typed: the options by which the program has asked for trials, as text.
+        host: the name of the host library.
+        say: is told each line.
+
+    Attributes:
+        choice: the last result; None before the first.
+        against_gossip, against_bits: the causes of findings that the user has yet to be told.
+    """
+
+    def __init__(self, method: Method, typed: str, host: str, say: Callable[[str], None]) -> None:
+        self._method, self._typed, self._host, self._say = method, typed, host, say
+        self.choice: MeasuredChoice | None = None
+        self.against_gossip = self.against_bits = ""
+        self._has_named_sparse = False
+
+    def announce(
+        self, state: PolicyState, review: Review, rounds: RoundRunner, since: int, *, overlaps: bool
+    ) -> None:
+        """Note a state without a trial, and say what is new in it.
+
+        Args:
+            state: the policy's, which ``rounds`` already follow.
+            review: the last one.
+            rounds: the engine's.
+            since: the round of the last change.
+            overlaps: whether ``timing="backward"``, if typed, would send during backward.
+        """
+        kept, baseline = state.kept, state.candidates[0]
+        arguments = self._arguments(kept, review, rounds, overlaps=overlaps)
+        if kept not in state.timings:
+            exchange = self._in_words(kept, rounds.method)
+            self._say(messages.changed_without_trial(exchange, arguments, self._typed, since))
+            return
+        before, estimates = self.choice, Estimates(review.job, state.timings)
+        choice = self.choice = MeasuredChoice(
+            exchange=self._in_words(kept, self._method),
+            gossips=not rounds.method.needs.replicated,
+            arguments=arguments,
+            since=since,
+            step=estimates.step(kept),
+            baseline=self._in_words(baseline, self._method),
+            baseline_step=estimates.step(baseline) if baseline in state.timings else None,
+            trial_seconds=state.lost,
+        )
+        has_gossiped = before is not None and before.gossips
+        causes = self._causes(review, is_relevant=state.wants_gossip or has_gossiped)
+        if causes or before is None or before.exchange != choice.exchange:
+            begins = review.job.chooses_method and choice.gossips and not has_gossiped
+            line = messages.announcement(choice, self._typed, begins_gossip=begins)
+            self._say(" ".join([line, *causes]))
+        is_too_slow = messages.needs_sparse(kept, state.timings[kept], review.job.nodes)
+        if is_too_slow and not self._has_named_sparse:
+            self._has_named_sparse = True
+            self._say(messages.ONLY_SPARSE.format(typed=self._typed))
+
+    def _causes(self, review: Review, *, is_relevant: bool) -> list[str]:
+        """Return a sentence for each finding that has changed the choice, once."""
+        causes = []
+        if self.against_bits and review.evidence.ruled_out:
+            causes.append(messages.will_not_use_fewer_bits(self.against_bits))
+            self.against_bits = ""
+        if self.against_gossip and review.evidence.forbids_gossip and is_relevant:
+            causes.append(messages.will_not_gossip(self.against_gossip))
+            self.against_gossip = ""
+        return causes
+
+    def _in_words(self, config: ExchangeConfig, method: Method) -> str:
+        if not method.needs.replicated:
+            return messages.describe(config, self._host)
+        return messages.describe(config, own=messages.describe_all_reduce(method))
+
+    def _arguments(
+        self, config: ExchangeConfig, review: Review, rounds: RoundRunner, *, overlaps: bool
+    ) -> str:
+        """Return what to type for these options."""
+        if config.method:
+            return f"{config}"
+        if config.timing == BACKWARD and not overlaps:
+            config = config._replace(timing=BLOCKING)
+        method = rounds.method
+        if review.job.chooses_method:
+            rate = ", lr_correction=True" if review.job.optimizer is OptimizerKind.CORRECTED else ""
+            drift = ", drift_correction=True" if rounds.drift_correction else ""
+            return f"method={self._method.name!r}, {config}{rate}{drift}"
+        if method == self._method:
+            return f"{config}"
+        return f"method={method.name!r}, bits={method.options()['bits']}, {config}"
