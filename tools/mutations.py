@@ -295,6 +295,25 @@ FAULTS = {
         "",
         "methods/test_methods_sites.py",
     ),
+    # In the tuner.
+    "every-trial-wins": Fault(
+        "tuning/policy.py",
+        "if _has_won(tried, state, estimates) and _may_keep",
+        "if _may_keep",
+        "tuning/test_policy.py engine/test_auto_method.py",
+    ),
+    "findings-are-not-obeyed": Fault(
+        "tuning/policy.py",
+        "state = _obey_evidence(state, review, estimates)",
+        "pass",
+        "tuning/test_policy.py engine/test_auto_method.py",
+    ),
+    "alarm-is-not-heard": Fault(
+        "engine/autotune/tuner.py",
+        "return alarm is not None and alarm.result",
+        "return False",
+        "engine/test_auto_method.py",
+    ),
 }
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 from rows import (
@@ -24,7 +26,7 @@ from rows import (
 from gossip_hvd.buffer import layout
 from gossip_hvd.engine.saving.state import checked, plain_state
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.methods import Crossover, Gossip, Schedule, method_of
+from gossip_hvd.methods import Crossover, Gossip, RoundedAllReduce
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation, VectorSimulation
 from gossip_hvd.topology import Fair
@@ -72,9 +74,17 @@ def test_the_merged_model_moves_by_the_mean_step_of_all_ranks(name, timing):
     np.testing.assert_allclose(found, expected, atol=1e-9)
 
 
+class MayAlsoGossip(RoundedAllReduce):
+    """A user's method; since it is no pure all-reduce, its rounds must weigh the sites."""
+
+    @property
+    def needs(self):
+        return replace(super().needs, writes=(GRADIENTS, WEIGHTS))
+
+
 def test_a_quantized_mean_of_gradients_weighs_the_sites():
-    """Only a schedule leaves that to the round, whose C loops know equal weights only."""
-    method = Schedule({0: method_of("rounded_allreduce").with_options(bits=8), 9: "crossover"})
+    """The C loops that fuse such a mean know equal weights only."""
+    method = MayAlsoGossip(bits=8)
     model, sizes = layout.Layout.blocks([layout.Field("weight", "float32", 1 << 14, 4)]), (1, 3)
     sim = Simulation(sites_of(sizes), method, model, slots=[GRADIENTS])
     gradients = np.random.default_rng(0).normal(size=(len(sizes), 1 << 14))

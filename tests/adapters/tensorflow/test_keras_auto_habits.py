@@ -81,7 +81,7 @@ def test_the_loss_scale_is_that_of_horovods_all_reduce(me: Rank) -> None:
 
 @on_ranks(BOTH)
 def test_every_all_reduce_gets_equal_replicas_and_a_plain_optimizer_no_votes(me: Rank) -> None:
-    with scripted({2: "gossip-delayed", 6: "host", PERIOD + 4: "gossip-delayed"}):
+    with scripted({2: "gossip-delayed", 6: "host", PERIOD + 4: "gossip-int4"}):
         run = Training(me, keras.optimizers.Adam(1e-3)).train(5)
         state = hvd.elastic.KerasState(run.model, run.optimizer)
         assert not run.is_equal_everywhere
