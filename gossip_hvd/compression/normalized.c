@@ -10,10 +10,12 @@
 
 #define OCTAVE (1 << 7)
 #define RANGE (14 * OCTAVE)
-#define GROWTH (2 * OCTAVE)
+#define FIRST_RANGE (10 * OCTAVE)
+#define SPIKE (4 * OCTAVE)
 #define WEIGHT (1.f / 16)
 #define SMALLEST (77 << 23) /* the bits of 2^-50 */
 #define LARGEST (177 << 23) /* the bits of 2^50 */
+#define SMALLEST_SQUARE (27 << 23)
 #define INFINITE (255 << 23)
 #define STRIPE (1 << 13)
 
@@ -148,13 +150,18 @@ INLINE void find_largest(const int32_t *restrict x, int32_t *restrict largest) {
     FOR(i, BLOCKS) largest[i] = most(two[2 * i], two[2 * i + 1]);
 }
 
+INLINE int32_t square_of(int32_t size) {
+    float g = value_of((uint32_t)least(most(size, SMALLEST), LARGEST));
+    return (int32_t)bits_of(g * g);
+}
+
 /* Updates v by the mean in a message, in one of `period` stripes; `first` numbers its values. */
 FAST void gossip_normalized_learn(Encode *encode, Decode *decode, int bits, uint16_t *squares,
                                   const uint8_t *message, long size, long first, long period) {
     (void)encode;
     _Alignas(64) float units[BATCH], values[BATCH];
-    _Alignas(64) int32_t sizes[BATCH] = {0}, means[BATCH] = {0};
-    _Alignas(64) int32_t largest[BLOCKS], top[BLOCKS], growth[BLOCKS];
+    _Alignas(64) int32_t sizes[BATCH] = {0}, means[BATCH] = {0}; /* the bits of |g|, and v */
+    _Alignas(64) int32_t largest[BLOCKS], before[BLOCKS], excess[BLOCKS], top[BLOCKS];
     for (long at = 0; at < size; at += BATCH) {
         long n = batch_at(at, size), stripe = (first + at) / STRIPE;
         long border = least((int32_t)((stripe + 1) * STRIPE - first - at), (int32_t)n) / BLOCK;
@@ -165,25 +172,23 @@ FAST void gossip_normalized_learn(Encode *encode, Decode *decode, int bits, uint
         decode(values, n, message, size, at, bits);
         EACH sizes[i] = (int32_t)(bits_of(values[i] * units[i]) & 0x7fffffff);
         find_largest(sizes, largest);
-        FOR(b, n / BLOCK) { /* A block without a gradient so far has no limit. */
-            uint64_t words[4];
-            memcpy(words, v + BLOCK * b, sizeof words);
-            growth[b] = words[0] | words[1] | words[2] | words[3] ? GROWTH : 1 << 16;
+        EACH means[i] = v[i];
+        find_largest(means, before);
+        FOR(b, BLOCKS) {
+            int32_t above = square_of(largest[b]) - ((before[b] + SPIKE) << 16);
+            excess[b] = most(above, 0) & -(before[b] > 0);
         }
         FOR(b, n / BLOCK) FOR(k, BLOCK) {
             long i = BLOCK * b + k;
-            float g = value_of((uint32_t)least(most(sizes[i], SMALLEST), LARGEST));
-            float mean = value_of((uint32_t)v[i] << 16) * (1 - WEIGHT) + g * g * WEIGHT;
-            means[i] = least((int32_t)((bits_of(mean) + 0x8000) >> 16), v[i] + growth[b]);
+            float square = value_of((uint32_t)most(square_of(sizes[i]) - excess[b], SMALLEST_SQUARE));
+            float mean = value_of((uint32_t)means[i] << 16) * (1 - WEIGHT) + square * WEIGHT;
+            means[i] = (int32_t)((bits_of(mean) + 0x8000) >> 16);
         }
         find_largest(means, top);
         for (long b = start; b < stop; b++) {
             if (largest[b] < SMALLEST || largest[b] >= INFINITE) continue;
-            int32_t lowest = top[b] - RANGE, highest = growth[b] == GROWTH ? top[b] : lowest;
-            FOR(k, BLOCK) {
-                long i = BLOCK * b + k;
-                v[i] = (uint16_t)least(most(means[i], lowest), highest);
-            }
+            int32_t lowest = top[b] - (before[b] ? RANGE : FIRST_RANGE);
+            FOR(k, BLOCK) v[BLOCK * b + k] = (uint16_t)most(means[BLOCK * b + k], lowest);
         }
     }
 }

@@ -5,11 +5,12 @@ magnifies that error. All nodes receive the same mean gradient g, so all can kee
 mean square v of each value, and nothing more has to travel:
 
     sent = Q(x / u) ;   received = u · sent ;   u ≈ √(v / max v)     the maximum is the block's
-    v ← min(4 v, v + (g² − v) / 16) ,   and at least 2⁻¹⁴ max v
+    v ← v + (g² − v) / 16 ,   and at least 2⁻¹⁴ max v
 
 Only the ratios within a block matter. A block that has had no gradient yet has v = 0 and u = 1, so
-it is quantized as it is; its first mean gives all its values the same small v. A mean that is zero
-or not finite in the whole block changes nothing, and a spike changes v by a factor of 4 at most.
+it is quantized as it is. Its first mean says little about the small values, which begin at 2⁻¹⁰ of
+the largest v. A mean that is zero or not finite in the whole block changes nothing. A spike is
+scaled down to max g² = 16 max v for this update, or it would be all that v remembers.
 
 v is kept as the upper 16 bits of a float32. A message ends with a checksum of v, since nodes that
 differed in it would read wrong gradients. ``normalized.c`` has the same loops for a compiler.
@@ -40,8 +41,8 @@ from gossip_hvd.errors import PlanError
 OCTAVE = 1 << 7
 """What a factor of 2 adds to the 16 bits of v."""
 
-RANGE, GROWTH = 14 * OCTAVE, 2 * OCTAVE
-"""The most by which two v of a block differ, and by which one grows in an update."""
+RANGE, FIRST_RANGE, SPIKE = 14 * OCTAVE, 10 * OCTAVE, 4 * OCTAVE
+"""The most by which two v of a block differ, at all and at first, and by which g² exceeds them."""
 
 WEIGHT = 1 / 16
 """Of a new square in v."""
@@ -207,12 +208,13 @@ def _different_squares() -> PlanError:
 
 def _updated(old: Array, sizes: Array) -> Array:
     """Return the next v of some blocks, from |g|."""
-    sizes = sizes.clip(np.float32(SMALLEST), np.float32(LARGEST))
-    means = (old << 16).view(np.float32) * np.float32(1 - WEIGHT) + sizes**2 * np.float32(WEIGHT)
+    top = old.max(axis=1, keepdims=True)
+    bits = (sizes.clip(np.float32(SMALLEST), np.float32(LARGEST)) ** 2).view(np.int32)
+    excess = (bits.max(axis=1, keepdims=True) - (top + SPIKE << 16)).clip(0) * (top > 0)
+    squares = (bits - excess).clip(np.float32(SMALLEST**2).view(np.int32)).view(np.float32)
+    means = (old << 16).view(np.float32) * np.float32(1 - WEIGHT) + squares * np.float32(WEIGHT)
     new = stored_squares(means).astype(np.int32)
-    first = new.max(axis=1, keepdims=True) - RANGE
-    new = np.where(old.any(axis=1, keepdims=True), np.minimum(new, old + GROWTH), first)
-    floors: Array = new.max(axis=1, keepdims=True) - RANGE
+    floors: Array = new.max(axis=1, keepdims=True) - np.where(top, RANGE, FIRST_RANGE)
     return new.clip(floors)
 
 

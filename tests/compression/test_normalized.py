@@ -143,11 +143,12 @@ def test_small_values_are_as_accurate_as_large_ones_whatever_came_before(method,
     train(simulation, range(42, 120))
     assert error(simulation, 120) < bound
 
-    # So does a spike, and it does not spoil the steps after it.
-    assert error(simulation, 121, 1e5 * RAW) < bound
-    assert error(simulation, 122) < 1.3 * bound
-    train(simulation, [123], RAW * np.inf)
-    assert error(simulation, 124) < 1.3 * bound
+    train(simulation, [121], RAW * np.inf)
+    assert error(simulation, 122) < bound
+
+    # So does a spike, which costs the steps after it a small part of what normalizing gains.
+    assert error(simulation, 123, 1e5 * RAW) < bound
+    assert error(simulation, 124) < 1
 
 
 @BOTH
