@@ -1,4 +1,4 @@
-"""Compares method="auto" with Horovod on nine kinds of job, on simulated hosts; needs root.
+"""Compares method="auto" with Horovod on twelve kinds of job, on simulated hosts; needs root.
 
     python -m benchmarks.kinds                       # needs two idle cores
     python -m benchmarks.kinds --kinds clicks lstm   # some of the kinds

@@ -1,4 +1,4 @@
-"""The floor of the 4-bit all-reduce on a link: its bytes, sent by MPI alone.
+"""The floor of a quantized all-reduce on a link: the bytes of a dense gradient, sent by MPI alone.
 
 Nothing is encoded, requested or checked, and the gradients stay each rank's own. The bytes leave
 when backward has ended.
@@ -11,9 +11,7 @@ import time
 import numpy as np
 from mpi4py import MPI
 
-from gossip_hvd.compression.scaled import Scaled
-
-BITS = 4
+from gossip_hvd.compression.codec import CODECS
 
 PAUSE = 5e-4
 """Seconds between two polls. MPI's own wait would keep the ranks that share a core from working."""
@@ -24,13 +22,14 @@ class BareAllReduce:
 
     Args:
         weights: how many the model has.
+        codec: the name of the one whose bytes are sent.
     """
 
-    def __init__(self, weights: int) -> None:
+    def __init__(self, weights: int, codec: str) -> None:
         self._comm = MPI.COMM_WORLD.Dup()
         rank, size = self._comm.Get_rank(), self._comm.Get_size()
         self._peers = [(rank + shift) % size for shift in range(1, size)]
-        nbytes = Scaled(BITS).nbytes(weights // size)
+        nbytes = round(CODECS[codec].bytes_per_value * weights / size)
         self._sent = np.ones(nbytes, np.uint8)
         self._received = np.empty((size, nbytes), np.uint8)
 

@@ -18,8 +18,13 @@ LENGTHS = STEPS, 180, 270
 SLEEP, TRANSFER_OVER_COMPUTE = 0.2, 5
 HOROVOD, HOROVOD_FP16 = "Horovod", "Horovod, fp16"
 
-FOUR_BITS = "recipe='accurate', bits=4"
-"""The choice whose floor ``BARE`` measures."""
+FOUR_BITS, FIVE_LEVELS = "recipe='accurate', bits=4", "recipe='accurate', levels=5"
+BARE_CODECS = {
+    FOUR_BITS: "scaled4",
+    f"{FOUR_BITS}, normalize=True": "normalized4",
+    FIVE_LEVELS: "five_levels",
+}
+"""The choices whose floor ``BARE`` measures, and their codecs."""
 
 TIMED_STEPS = {HOROVOD_FP16: 4, AUTO_METHOD: 64, BARE: 32}
 """How many of a whole run's first steps are timed on the slow link."""
@@ -42,7 +47,15 @@ KINDS = {
     "momentum": Kind("images, SGD with momentum", 57_322),
     "own_files": Kind("half-sorted data, Adam", 57_322),
     "sorted_files": Kind("sorted data, Adam", 57_322),
+    "raw_features": Kind("raw features, Adam", 55_696),
+    "autoencoder": Kind("an autoencoder, Adam", 48_496),
+    "transformer": Kind("a transformer, Adam", 69_632),
 }
+
+
+def stored_kinds(runs: Runs) -> list[str]:
+    """Return the kinds that have runs."""
+    return [kind for kind in KINDS if any(case.task == kind for case in runs)]
 
 
 def on_link(entrant: str, kind: str) -> Case:
@@ -81,5 +94,5 @@ def is_missing(runs: Runs, case: Case) -> bool:
         return False
     if case.entrant == BARE:
         timed = runs.get(on_link(AUTO_METHOD, case.task))
-        return timed is None or timed["choices"][-1][0] == FOUR_BITS
+        return timed is None or timed["choices"][-1][0] in BARE_CODECS
     return case.entrant != REPLAYED or sufficient_steps(runs, case.task) is None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from functools import cache
+from functools import cache, partial
 from itertools import pairwise
 from pydoc_data.topics import topics
 
@@ -22,6 +22,9 @@ from benchmarks.papers.entrants import DATA
 Batch = tuple[Tensor, ...]
 
 WARM_UP = 0.05
+
+PIXEL_MEAN, PIXEL_DEVIATION = 0.286, 0.353
+"""Of pixels between 0 and 1; the stored images are standardized."""
 
 
 def fixed_generator(seed: int = 0) -> Generator:
@@ -223,6 +226,30 @@ class Fit(Job):
         return functional.mse_loss(self.net(points)[:, 0], values)
 
 
+class RawFeatures(Job):
+    """A regression on a table in which every 16th column is 100 times as large as the others."""
+
+    rate, test_rows = 3e-4, 4_000
+    COLUMNS, RAW = 128, 100.0
+
+    def __init__(self, node: int, nodes: int) -> None:
+        super().__init__(node, nodes)
+        self.truth = torch.randn(self.COLUMNS, 16, generator=fixed_generator()) / 8
+        self.units = torch.ones(self.COLUMNS)
+        self.units[::16] = self.RAW
+        self.net = perceptron(self.COLUMNS, 384, 16)
+        next(self.net.parameters()).data /= self.units
+
+    def batch(self, rows: int, generator: Generator) -> Batch:
+        """Return rows of the table, and their targets."""
+        standardized = torch.randn(rows, self.COLUMNS, generator=generator)
+        return standardized * self.units, (standardized @ self.truth).tanh()
+
+    def forward(self, features: Tensor, targets: Tensor) -> Tensor:
+        """Return the squared error."""
+        return functional.mse_loss(self.net(features), targets)
+
+
 class Characters(Job):
     """An LSTM that predicts the characters of Python's help texts, with RMSprop and clipping."""
 
@@ -235,6 +262,10 @@ class Characters(Job):
         lines = text.unfold(0, self.LENGTH, self.LENGTH)
         lines = lines[torch.randperm(len(lines), generator=fixed_generator())]
         self.test_lines, self.lines = lines.tensor_split([1_000])
+        self.add_layers()
+
+    def add_layers(self) -> None:
+        """Make the model."""
         self.table, self.lstm = nn.Embedding(128, 16), nn.LSTM(16, 88, batch_first=True)
         self.head = nn.Linear(88, 128)
 
@@ -254,6 +285,34 @@ class Characters(Job):
     def optimizer(self) -> torch.optim.Optimizer:
         """Return RMSprop."""
         return torch.optim.RMSprop(self.parameters(), self.rate)
+
+
+class Transformer(Characters):
+    """Two causal transformer layers for the same text, with Adam and clipping."""
+
+    rate, max_norm = 6e-3, 1.0
+    WIDTH = 48
+
+    def add_layers(self) -> None:
+        """Make the model."""
+        width = self.WIDTH
+        self.table, self.positions = nn.Embedding(128, width), nn.Embedding(self.LENGTH - 1, width)
+        layer = partial(nn.TransformerEncoderLayer, batch_first=True, norm_first=True)
+        self.layers = nn.ModuleList(layer(width, 2, 4 * width, 0.0, "gelu") for _ in range(2))
+        self.norm, self.head = nn.LayerNorm(width), nn.Linear(width, 128)
+
+    def forward(self, lines: Tensor) -> Tensor:
+        """Return the cross entropy of each next character."""
+        states = self.table(lines[:, :-1]) + self.positions.weight
+        mask = nn.Transformer.generate_square_subsequent_mask(self.LENGTH - 1)
+        for layer in self.layers:
+            states = layer(states, mask)
+        scores = self.head(self.norm(states))
+        return functional.cross_entropy(scores.flatten(0, 1), lines[:, 1:].flatten())
+
+    def optimizer(self) -> torch.optim.Optimizer:
+        """Return Adam."""
+        return Job.optimizer(self)
 
 
 class Images(Job):
@@ -301,6 +360,19 @@ class BatchNorm(Images):
         return nn.Sequential(*first, *second, nn.Flatten(), perceptron(512, 96, 10))
 
 
+class Autoencoder(Images):
+    """A deep autoencoder of the images, whose gradients differ much in size."""
+
+    def network(self) -> nn.Module:
+        """Return six layers with a code of 12 numbers."""
+        return perceptron(196, 96, 48, 12, 48, 96, 196, activation=nn.ELU)
+
+    def forward(self, images: Tensor, labels: Tensor) -> Tensor:
+        """Return the squared error of the pixels."""
+        pixels = PIXEL_MEAN + PIXEL_DEVIATION * functional.avg_pool2d(images[:, None], 2).flatten(1)
+        return functional.mse_loss(self.net(pixels).sigmoid(), pixels)
+
+
 class Momentum(Images):
     """The perceptron under SGD with momentum, to which ``lr_correction`` does not apply."""
 
@@ -333,4 +405,7 @@ JOBS: dict[str, type[Job]] = {
     "momentum": Momentum,
     "own_files": OwnFiles,
     "sorted_files": SortedFiles,
+    "raw_features": RawFeatures,
+    "autoencoder": Autoencoder,
+    "transformer": Transformer,
 }

@@ -19,7 +19,7 @@ from unittest import mock
 
 import torch
 
-from benchmarks.kinds.cases import KINDS, STEPS, is_missing, on_link
+from benchmarks.kinds.cases import BARE_CODECS, KINDS, STEPS, is_missing, on_link
 from benchmarks.kinds.jobs import JOBS, Job
 from benchmarks.kinds.seconds import choices_by_step, name_of
 from benchmarks.papers.cases import Case, Run, Runs, read_runs, store_run
@@ -54,7 +54,7 @@ def step_optimizer(job: Job, optimizer: Any) -> None:
         optimizer.step()
 
 
-def train(library: Any, case: Case) -> Run:
+def train(library: Any, case: Case, runs: Runs) -> Run:
     """Train once; return rank 0's test loss, the options of each step, and the times.
 
     A timed run is the beginning of a whole run. Its first step includes wrapping the optimizer.
@@ -73,7 +73,8 @@ def train(library: Any, case: Case) -> Run:
     if case.entrant == BARE:
         from benchmarks.kinds.bare import BareAllReduce  # Horovod's ranks import none of ours.
 
-        optimizer.register_step_pre_hook(BareAllReduce(KINDS[case.task].weights))
+        codec = BARE_CODECS[choices_by_step(runs[on_link(AUTO_METHOD, case.task)])[-1]]
+        optimizer.register_step_pre_hook(BareAllReduce(KINDS[case.task].weights, codec))
     else:
         _, optimizer = distributed(library, case, job, optimizer)
     gossip: Any = getattr(optimizer, "gossip", None)
@@ -126,7 +127,7 @@ def main(cases: list[list[Any]], file: str, about: dict[str, str]) -> None:
             continue
         began = time.perf_counter()
         with replaying(runs, case):
-            run = train(library, case)
+            run = train(library, case, runs)
         gc.collect()
         library.barrier()
         if RANK == 0:

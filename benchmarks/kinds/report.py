@@ -18,6 +18,7 @@ from benchmarks.kinds.cases import (
     STEPS,
     by_seed,
     on_link,
+    stored_kinds,
     sufficient_steps,
 )
 from benchmarks.kinds.seconds import choices_by_step, settled_step, whole_seconds
@@ -123,9 +124,10 @@ def fast_sentence(runs: Runs) -> str:
         ours, theirs = (finals(runs, by_seed(one, kind), "loss") for one in (AUTO_METHOD, HOROVOD))
         return float(np.nan_to_num(ours.mean() / theirs.mean(), nan=math.inf))
 
-    worst = max(KINDS, key=loss_ratio)
+    kinds = stored_kinds(runs)
+    worst = max(kinds, key=loss_ratio)
     gap = loss_gap(runs, AUTO_METHOD, worst)
-    choices = last_choices(runs, (case for kind in KINDS for case in by_seed(AUTO_METHOD, kind)))
+    choices = last_choices(runs, (case for kind in kinds for case in by_seed(AUTO_METHOD, kind)))
     return (
         f"On a fast link all runs end with {choices}. The loss of the worst kind "
         f"({KINDS[worst].title}) differs from Horovod's by {gap} %.\n"
@@ -184,5 +186,5 @@ def slow_table(runs: Runs, kinds: Sequence[str]) -> str:
 
 TABLES: Tables = {
     "kinds_fast": lambda: fast_sentence(read_runs(SAVED)),
-    "kinds_slow": lambda: slow_table(read_runs(SAVED), [*KINDS]),
+    "kinds_slow": lambda: slow_table(runs := read_runs(SAVED), stored_kinds(runs)),
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 from statistics import fmean
 
 from benchmarks.kinds import report
-from benchmarks.kinds.cases import KINDS, SAVED
+from benchmarks.kinds.cases import SAVED, stored_kinds
 from benchmarks.papers import fine_tuning, slow_link
 from benchmarks.papers.cases import read_runs
 from benchmarks.papers.late_machines import PUNCTUAL, STALLING
@@ -29,7 +29,7 @@ def table() -> str:
     runs, kinds = read_runs(), read_runs(SAVED)
     rows = load(comparison.ALL_REDUCE_STEM)["rows"]
     real = {row["row"]: fmean(comparison.speed_ups_over_best(row, METHOD)) for row in rows}
-    outcomes = {kind: report.until_loss(kinds, kind) for kind in KINDS}
+    outcomes = {kind: report.until_loss(kinds, kind) for kind in stored_kinds(kinds)}
     lines = [
         (
             "[time to equal loss, AdamW](#fine-tuning-with-adamw)",
