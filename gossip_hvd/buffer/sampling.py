@@ -17,6 +17,9 @@ VALUES = 16
 STEP_TENSORS, STEP_VALUES = 8, 64
 """How many tensors the sample of a step has at most, and how many values of each."""
 
+BLOCK, BLOCKS = 16, 32
+"""The neighbouring values that a quantizer scales together, and the blocks in a sample of them."""
+
 
 def places_in(size: int, count: int = VALUES) -> NDArray[np.int64]:
     """Return flat indices of a tensor that is not empty; a larger count begins with the same."""
@@ -32,6 +35,15 @@ def places_of_step(shapes: Mapping[T, Sequence[int]]) -> dict[T, NDArray[np.int6
     matrices = [key for key in sizes if len(shapes[key]) > 1]
     chosen = spread(matrices if len(matrices) > 1 else list(sizes), STEP_TENSORS)
     return {key: places_in(sizes[key], STEP_VALUES) for key in chosen}
+
+
+def places_of_blocks(shapes: Mapping[T, Sequence[int]]) -> dict[T, NDArray[np.int64]]:
+    """Return the tensors whose gradient is sampled in whole blocks, and flat indices."""
+    large = {key: shape for key, shape in shapes.items() if math.prod(shape) >= BLOCK}
+    chosen = places_of_step(large)
+    each = BLOCKS // max(1, len(chosen))
+    blocks = {key: places_in(math.prod(large[key]) // BLOCK, each) for key in chosen}
+    return {key: (BLOCK * at[:, None] + np.arange(BLOCK)).ravel() for key, at in blocks.items()}
 
 
 def spread(items: Sequence[T], most: int) -> list[T]:

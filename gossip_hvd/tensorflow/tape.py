@@ -180,7 +180,7 @@ class _Distributed:
         averaged = average_existing(training.average, filled, variables)
         for i, gradient in zip(of_variables, averaged, strict=True):
             flat[i] = gradient
-        taped(training, averaged, variables)
+        taped(training, averaged, variables, filled)
         with tf.control_dependencies(_results_of_the_node(training, averaged)):
             training.exchange()
         return tf.nest.pack_sequence_as(sources, flat)

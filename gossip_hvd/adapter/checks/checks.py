@@ -11,6 +11,7 @@ from gossip_hvd.adapter.checks.hyperparameters import Hyperparameters
 from gossip_hvd.adapter.checks.late_machines import LateMachines
 from gossip_hvd.adapter.checks.link_wait import LinkWait
 from gossip_hvd.adapter.checks.overlap import Overlap
+from gossip_hvd.adapter.checks.quantization_error import QuantizationError
 from gossip_hvd.adapter.checks.rare_rows import RareRows
 from gossip_hvd.adapter.checks.replicas import Replicas
 from gossip_hvd.adapter.checks.saved_replica import SavedReplica
@@ -31,6 +32,7 @@ CHECKS: tuple[type[Check], ...] = (
     DataSkew,
     ShortSteps,
     RareRows,
+    QuantizationError,
     Overlap,
     SlowMachines,
     ScriptBarrier,

@@ -17,7 +17,13 @@ from typing import TYPE_CHECKING, Any
 from gossip_hvd import messages
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.sampling.hyperparameters import Reading
-from gossip_hvd.adapter.sampling.samples import JobSample, Probe, Sample, TableGradient
+from gossip_hvd.adapter.sampling.samples import (
+    GradientBlocks,
+    JobSample,
+    Probe,
+    Sample,
+    TableGradient,
+)
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.tuning.findings import Finding
@@ -33,6 +39,7 @@ class Values(Enum):
     HYPERPARAMETERS = auto()
     STEP = auto()
     TABLES = auto()
+    BLOCKS = auto()
 
 
 class Subscriber:
@@ -81,6 +88,9 @@ class Subscriber:
 
     def on_step_call(self) -> None:
         """Under PyTorch: the program calls ``step``, which may still have to reduce gradients."""
+
+    def on_blocks(self, blocks: GradientBlocks) -> None:
+        """These are some blocks of the node's own gradient, unless the host library hides it."""
 
     def on_step(self, reading: Reading | None) -> None:
         """The optimizer steps. A gradient tape reports the same step once more."""
@@ -264,6 +274,10 @@ class StepSampler:
     def step_called(self) -> None:
         """Report that the program calls the optimizer's ``step``."""
         self.publish(methodcaller("on_step_call"))
+
+    def saw_blocks(self, blocks: GradientBlocks) -> None:
+        """Report some blocks of the gradient."""
+        self.publish(methodcaller("on_blocks", blocks), Values.BLOCKS)
 
     def stepping(self, reading: Reading | None = None) -> None:
         """Count a step of the optimizer, with its hyperparameters if they are wanted."""

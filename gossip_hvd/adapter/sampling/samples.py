@@ -96,6 +96,18 @@ class JobSample(NamedTuple):
     directions: Floats | None = None
 
 
+class GradientBlocks(NamedTuple):
+    """Some whole blocks of a gradient, as it is before any all-reduce of this library.
+
+    Attributes:
+        values: a row for each sampled parameter, with any loss scale.
+        sizes: the numbers of values of these parameters.
+    """
+
+    values: Floats
+    sizes: tuple[int, ...]
+
+
 class TableGradient(NamedTuple):
     """The gradient of a parameter that may be an embedding table.
 

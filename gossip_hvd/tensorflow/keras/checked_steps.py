@@ -20,9 +20,15 @@ from gossip_hvd.adapter.registry import running
 from gossip_hvd.adapter.sampling import hyperparameters
 from gossip_hvd.adapter.sampling.hyperparameters import Details, Reading
 from gossip_hvd.adapter.sampling.sampler import StepSampler, Values
-from gossip_hvd.adapter.sampling.samples import Probe, Sample, TableGradient, is_table
+from gossip_hvd.adapter.sampling.samples import (
+    GradientBlocks,
+    Probe,
+    Sample,
+    TableGradient,
+    is_table,
+)
 from gossip_hvd.adapter.variables.training import VariablesTraining, backend_variable, trainings
-from gossip_hvd.buffer.sampling import places_in, places_of_step, spread
+from gossip_hvd.buffer.sampling import places_in, places_of_blocks, places_of_step, spread
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.corrected_rates import correcting
@@ -47,8 +53,10 @@ _inner: weakref.WeakKeyDictionary[Any, list[Any]] = weakref.WeakKeyDictionary()
 """For each optimizer, weak references to it and to those inside it."""
 
 
-def taped(training: VariablesTraining, grads: Sequence[Any], variables: Sequence[Any]) -> None:
-    """A tape has averaged these gradients; the round and the optimizer's step come later."""
+def taped(
+    training: VariablesTraining, grads: Sequence[Any], variables: Sequence[Any], own: Sequence[Any]
+) -> None:
+    """A tape has averaged its ``own`` gradients; the round and the optimizer's step come later."""
     sampler = training.sampler
     if not sampler.enabled:
         return
@@ -56,16 +64,18 @@ def taped(training: VariablesTraining, grads: Sequence[Any], variables: Sequence
         count, is_traced = _counter(training), framework().tracing()
         if not is_traced:  # Only a step that is due is sampled then.
             count()
-        sampled = _sampled(training)
+        sampled, blocks = _sampled(training), _sampled(training, Values.BLOCKS)
+        found = {"gradient": _sample_gradients(sampled, grads, variables)} if sampled else {}
+        report_blocks = _block_reporter(sampler, blocks, own, variables, found)
 
         def on_host(values: dict[str, Any]) -> bool:
             _from_tapes[sampler] = values.get("gradient")
             if is_traced:
                 count()
+            report_blocks(values)
             sampler.stepping()  # No optimizer may follow.
             return sampler.wants(Values.WEIGHTS)
 
-        found = {"gradient": _sample_gradients(sampled, grads, variables)} if sampled else {}
         _weigh_if(_call(sampler, on_host, found), training)
 
 
@@ -100,7 +110,7 @@ def checked(
     with correcting(optimizer, training.model):
         result = update()
     if after_update is not None:
-        with sampler.reading(Values.STEP, Values.TABLES):
+        with sampler.reading(Values.STEP, Values.TABLES, Values.BLOCKS):
             after_update(due)
     return result
 
@@ -126,7 +136,7 @@ def _before_update(training: VariablesTraining, optimizer: Any) -> Any:
             details = functools.partial(_details, kept, which, int(values.pop("steps")), scaled)
             reading = Reading({name: float(rate) for name, rate in values.items()}, details)
         sampler.stepping(reading)
-        return any(map(sampler.wants, (Values.WEIGHTS, Values.STEP, Values.TABLES)))
+        return any(map(sampler.wants, (Values.WEIGHTS, Values.STEP, Values.TABLES, Values.BLOCKS)))
 
     due = _call(sampler, on_host, found)
     if not of_tape:
@@ -156,8 +166,10 @@ def _probe(
     tables = {}
     with sampler.reading(Values.TABLES):
         tables = _tables(training, grads, variables, own, found)
-    if not (sampled or _is_read(sampler, Values.TABLES)):
+    blocks = {} if of_tape else _sampled(training, Values.BLOCKS)
+    if not (sampled or blocks or _is_read(sampler, Values.TABLES)):
         return None
+    report_blocks = _block_reporter(sampler, blocks, own, variables, found)
     if sampled:
         found["used"] = _sample_gradients(sampled, grads, variables)
         found["before"] = _sample(sampled, [v for v, _ in sampled.values()])
@@ -168,6 +180,7 @@ def _probe(
     epsilons = [float(ml_dtypes.finfo(_dtype(v)).eps) for v, _ in sampled.values()]  # type: ignore[no-untyped-call]
 
     def on_host(values: dict[str, Any]) -> bool:
+        report_blocks(values)
         gradient = _from_tapes.pop(sampler, None) if of_tape else values.get("used")
         if sampler.all_reduces:  # The averaged gradient is equal on all nodes.
             gradient = values.get("own")
@@ -223,7 +236,7 @@ def _as_stepped(
     inner, key = stepping_optimizers(optimizer), framework().key
     owners = {key(v): i for i, one in enumerate(inner) for v in version_of(one).trained(one)}
     responses = [known[owners.get(key(variable), 0)] for variable, _ in sampled.values()]
-    sizes = [math.prod(variable.shape) for variable, _ in sampled.values()]
+    sizes = [*_sizes(sampled)]
     static_scale = getattr(optimizer, "loss_scale_factor", None) or 1
     if (dynamic_scale := getattr(optimizer, "dynamic_scale", None)) is not None:
         found["loss scale"] = ops.convert_to_tensor(dynamic_scale) + 0  # before the update
@@ -350,12 +363,31 @@ def _is_read(sampler: StepSampler, values: Values) -> bool:
     return sampler.may_want(values) if framework().tracing() else sampler.wants(values)
 
 
-def _sampled(training: VariablesTraining) -> Sampled:
-    """What a probe samples in this step."""
-    if not _is_read(training.sampler, Values.STEP):
+def _sampled(training: VariablesTraining, values: Values = Values.STEP) -> Sampled:
+    """What a probe samples in this step, or where the blocks of its gradient are."""
+    if not _is_read(training.sampler, values):
         return {}
-    places = places_of_step(_shapes(training))
+    choose = places_of_step if values is Values.STEP else places_of_blocks
+    places = choose(_shapes(training))
     return {name: (training.named[name], at) for name, at in places.items()}
+
+
+def _sizes(sampled: Sampled) -> tuple[int, ...]:
+    return tuple(math.prod(variable.shape) for variable, _ in sampled.values())
+
+
+def _block_reporter(
+    sampler: StepSampler,
+    blocks: Sampled,
+    grads: Sequence[Any],
+    variables: Sequence[Any],
+    found: dict[str, Any],
+) -> Callable[[dict[str, Any]], None]:
+    """Add the blocks of these gradients to ``found``; return what reports them from its values."""
+    if not (sizes := _sizes(blocks)):
+        return lambda _: None
+    found["blocks"] = functools.partial(_sample_gradients, blocks, grads, variables)
+    return lambda values: sampler.saw_blocks(GradientBlocks(values["blocks"].astype(float), sizes))
 
 
 def _leaves(optimizer: Any) -> tuple[list[Any], bool]:

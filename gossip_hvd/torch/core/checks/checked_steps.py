@@ -11,8 +11,15 @@ import torch
 from gossip_hvd.adapter.sampling import hyperparameters
 from gossip_hvd.adapter.sampling.hyperparameters import Details, Reading
 from gossip_hvd.adapter.sampling.sampler import Values
-from gossip_hvd.adapter.sampling.samples import Floats, Probe, Sample, TableGradient, is_table
-from gossip_hvd.buffer.sampling import places_of_step, spread
+from gossip_hvd.adapter.sampling.samples import (
+    Floats,
+    GradientBlocks,
+    Probe,
+    Sample,
+    TableGradient,
+    is_table,
+)
+from gossip_hvd.buffer.sampling import places_of_blocks, places_of_step, spread
 from gossip_hvd.torch.core.checks import mistakes
 from gossip_hvd.torch.core.checks.observers import Observed
 from gossip_hvd.torch.core.checks.sampled_values import select, to_host, used_rows, weight_rows
@@ -65,6 +72,9 @@ class CheckedSteps:
         if sampler.wants(Values.TABLES):
             with sampler.reading(Values.TABLES):
                 sampler.saw_tables(self._tables())
+        if sampler.wants(Values.BLOCKS):
+            with sampler.reading(Values.BLOCKS):
+                self._sample_blocks()
 
         self._has_own_gradient = sampler.all_reduces
         if self._has_own_gradient:  # The round will replace it by the mean of all nodes.
@@ -91,6 +101,19 @@ class CheckedSteps:
             TableGradient(name, shape, *rows, gradient.is_sparse)
             for (name, shape, gradient), rows in zip(tables, used, strict=True)
         ]
+
+    def _sample_blocks(self) -> None:
+        names, trained = self._parameters.names, self._parameters.exchanged
+        shards = {p: local(p) for p in names if p in trained}
+        places = places_of_blocks({p: one.shape for p, one in shards.items() if _is_real(one)})
+        if places:
+            gradients = (
+                p.grad if p.grad is None else _in_memory_order(local(p.grad)) for p in places
+            )
+            rows = to_host(select(gradients, np.stack([*places.values()])))
+            self._sampler.saw_blocks(
+                GradientBlocks(np.stack(rows), tuple(p.numel() for p in places))
+            )
 
     def reduced(self) -> None:
         """The gradients are those that the program gets."""
@@ -198,6 +221,13 @@ class CheckedSteps:
             for name, value in hyperparameters.chosen_by_the_user(optimizer.kind, group).items():
                 values[f"the optimizer's {name}{which}"] = value
         return Details(values, mistakes.in_scaler())
+
+
+def _in_memory_order(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a view whose neighbouring values are those that a quantizer gets together."""
+    if tensor.layout != torch.strided:
+        return tensor
+    return tensor.permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
 
 
 def _is_real(parameter: torch.Tensor) -> bool:
