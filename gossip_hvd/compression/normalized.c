@@ -11,6 +11,7 @@
 #define OCTAVE (1 << 7)
 #define RANGE (14 * OCTAVE)
 #define FIRST_RANGE (10 * OCTAVE)
+#define EMPTY (2 * OCTAVE)
 #define SPIKE (4 * OCTAVE)
 #define WEIGHT (1.f / 16)
 #define SMALLEST (77 << 23) /* the bits of 2^-50 */
@@ -176,7 +177,7 @@ FAST void gossip_normalized_learn(Encode *encode, Decode *decode, int bits, uint
         find_largest(means, before);
         FOR(b, BLOCKS) {
             int32_t above = square_of(largest[b]) - ((before[b] + SPIKE) << 16);
-            excess[b] = most(above, 0) & -(before[b] > 0);
+            excess[b] = most(above, 0) & -(before[b] > EMPTY);
         }
         FOR(b, n / BLOCK) FOR(k, BLOCK) {
             long i = BLOCK * b + k;
@@ -186,9 +187,13 @@ FAST void gossip_normalized_learn(Encode *encode, Decode *decode, int bits, uint
         }
         find_largest(means, top);
         for (long b = start; b < stop; b++) {
-            if (largest[b] < SMALLEST || largest[b] >= INFINITE) continue;
-            int32_t lowest = top[b] - (before[b] ? RANGE : FIRST_RANGE);
-            FOR(k, BLOCK) v[BLOCK * b + k] = (uint16_t)most(means[BLOCK * b + k], lowest);
+            if (largest[b] >= INFINITE) continue;
+            int32_t lowest = top[b] - (before[b] > EMPTY ? RANGE : FIRST_RANGE);
+            int32_t highest = largest[b] < SMALLEST ? EMPTY : before[b] == EMPTY ? lowest : top[b];
+            FOR(k, BLOCK) {
+                long i = BLOCK * b + k;
+                v[i] = (uint16_t)least(most(means[i], lowest), highest);
+            }
         }
     }
 }

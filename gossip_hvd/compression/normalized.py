@@ -7,10 +7,14 @@ mean square v of each value, and nothing more has to travel:
     sent = Q(x / u) ;   received = u · sent ;   u ≈ √(v / max v)     the maximum is the block's
     v ← v + (g² − v) / 16 ,   and at least 2⁻¹⁴ max v
 
-Only the ratios within a block matter. A block that has had no gradient yet has v = 0 and u = 1, so
-it is quantized as it is. Its first mean says little about the small values, which begin at 2⁻¹⁰ of
-the largest v. A mean that is zero or not finite in the whole block changes nothing. A spike is
-scaled down to max g² = 16 max v for this update, or it would be all that v remembers.
+Only the ratios within a block matter. At first v = 0 and u = 1, so values are quantized as they
+are. The first mean says little about the small ones, which begin at 2⁻¹⁰ of the largest v. A spike
+is scaled down to max g² = 16 max v for this update, or it would be all that v remembers. A mean
+that is not finite changes nothing.
+
+The few gradients of a rare row would give so noisy a v that it triples the error. So a mean that is
+zero in the whole block erases its history, and the next one gives all its values the same small v.
+Further means then count as spikes, and let the ratios grow by a factor of 2 each.
 
 v is kept as the upper 16 bits of a float32. A message ends with a checksum of v, since nodes that
 differed in it would read wrong gradients. ``normalized.c`` has the same loops for a compiler.
@@ -43,6 +47,9 @@ OCTAVE = 1 << 7
 
 RANGE, FIRST_RANGE, SPIKE = 14 * OCTAVE, 10 * OCTAVE, 4 * OCTAVE
 """The most by which two v of a block differ, at all and at first, and by which g² exceeds them."""
+
+EMPTY = 2 * OCTAVE
+"""The v of a block whose last mean was zero; it is below all others."""
 
 WEIGHT = 1 / 16
 """Of a new square in v."""
@@ -138,8 +145,9 @@ class Normalized(FusedCodec):
         sizes = np.abs(self.decode(message, side)).reshape(squares.shape)
         largest, starts = sizes.max(axis=1), first + self.inner.block * np.arange(len(sizes))
         with np.errstate(invalid="ignore"):
-            is_due = (starts // STRIPE % period == 0) & (largest >= SMALLEST) & (largest < np.inf)
+            is_due = (starts // STRIPE % period == 0) & (largest < np.inf)
         squares[is_due] = _updated(squares[is_due].astype(np.int32), sizes[is_due])
+        squares[is_due & (largest < SMALLEST)] = EMPTY
 
     def _size(self, message: Bytes) -> int:
         return self.inner.size_of(unsigned(message))
@@ -210,12 +218,12 @@ def _updated(old: Array, sizes: Array) -> Array:
     """Return the next v of some blocks, from |g|."""
     top = old.max(axis=1, keepdims=True)
     bits = (sizes.clip(np.float32(SMALLEST), np.float32(LARGEST)) ** 2).view(np.int32)
-    excess = (bits.max(axis=1, keepdims=True) - (top + SPIKE << 16)).clip(0) * (top > 0)
+    excess = (bits.max(axis=1, keepdims=True) - (top + SPIKE << 16)).clip(0) * (top > EMPTY)
     squares = (bits - excess).clip(np.float32(SMALLEST**2).view(np.int32)).view(np.float32)
     means = (old << 16).view(np.float32) * np.float32(1 - WEIGHT) + squares * np.float32(WEIGHT)
     new = stored_squares(means).astype(np.int32)
-    floors: Array = new.max(axis=1, keepdims=True) - np.where(top, RANGE, FIRST_RANGE)
-    return new.clip(floors)
+    floors: Array = new.max(axis=1, keepdims=True) - np.where(top > EMPTY, RANGE, FIRST_RANGE)
+    return np.where(top == EMPTY, floors, new.clip(floors))
 
 
 def _whole(x: Array) -> Scattered:

@@ -21,6 +21,7 @@ import numpy as np
 
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.sampling import BLOCK
 from gossip_hvd.compression.codec import Codec, key_of
 from gossip_hvd.compression.normalized import stored_squares
 
@@ -79,7 +80,9 @@ class GradientSamples:
 
     def _quantized(self, codec: Codec, values: Array) -> Array:
         by_tensor = np.moveaxis(values, 2, 0)  # Then no block has values of two tensors.
-        squares = np.broadcast_to(self._squares[:, None, None], by_tensor.shape)
+        blocks = self._mean.reshape(len(self._mean), len(by_tensor), -1, BLOCK)
+        has_history = blocks.any(axis=3).all(axis=0).repeat(BLOCK, axis=1)  # as in ``Normalized``
+        squares = np.broadcast_to((has_history * self._squares)[:, None, None], by_tensor.shape)
         codec = codec.fitted([Chunk(0, 0, 0, 4 * values.size, "float32")])
         key = key_of(0, values.shape[1], 0)
         found = codec.quantized(by_tensor.ravel(), key, 0, stored_squares(squares.ravel()))

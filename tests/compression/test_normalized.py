@@ -91,7 +91,7 @@ def test_the_fused_loops_have_the_bits_of_numpy(name, nodes, monkeypatch):
         memory.write(*whole, row.view(np.uint8))
         memory.read(*whole, row.view(np.uint8))
     squares = normalized.stored_squares(random.lognormal(0, 4, size))
-    squares[8000:9600] = 0
+    squares[8000:9600], squares[11_008:12_000] = 0, normalized.EMPTY
     side = Side(2**32 - 700, 640, squares=squares)
 
     def learnt(message, period):
@@ -149,6 +149,17 @@ def test_small_values_are_as_accurate_as_large_ones_whatever_came_before(method,
     # So does a spike, which costs the steps after it a small part of what normalizing gains.
     assert error(simulation, 123, 1e5 * RAW) < bound
     assert error(simulation, 124) < 1
+
+
+def test_rare_rows_are_quantized_about_as_well_as_without_it():
+    def mean_error(method):
+        simulation, random = VectorSimulation(EVEN, method, layout_of()), np.random.default_rng(0)
+        used = [(random.random(SIZE // 8) < 0.05).repeat(8) for _ in range(40)]
+        return np.mean(
+            [error(simulation, step, 1.0 * one, of=one) for step, one in enumerate(used)]
+        )
+
+    assert mean_error(FOUR_BITS) < 1.5 * mean_error(RoundedAllReduce(4))
 
 
 @BOTH
