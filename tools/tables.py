@@ -63,7 +63,8 @@ BANDS = {
     "int4": Band(3, "the all-reduce in 7 or 4 bits", 'gossip with `recipe="auto"`, by a little'),
     "sparse": Band(
         math.inf,
-        "the all-reduce in 4 bits; from about 5 on, gossip in 4 bits, and a delay if that pays",
+        "the all-reduce in five levels; from about 6 on, gossip in 4 bits, and a delay, "
+        "if that pays",
         '`recipe="sparse"`, which sends under 1 % of the bytes, but needs '
         "[more steps](results.md#the-sparse-recipe) with many nodes or tiny batches",
     ),

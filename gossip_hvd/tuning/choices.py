@@ -154,6 +154,21 @@ CHOICES = (
         speed="a seventh of the bytes",
     ),
     Choice(
+        "normalized-4",
+        "The same, with Adam and inputs of unequal sizes",
+        {"recipe": "accurate", "bits": 4, "normalize": True},
+        EXACT,
+        speed="a seventh of the bytes",
+    ),
+    Choice(
+        "five-levels",
+        "A slower link, with many nodes or equal gradients",
+        {"recipe": "accurate", "levels": 5},
+        "a few more steps",
+        more_steps=1.05,
+        speed="an eleventh of the bytes",
+    ),
+    Choice(
         "one-peer",
         "Machines are sometimes late",
         {"segments": ONE_SEGMENT},

@@ -170,7 +170,7 @@ def test_plan_recommends_the_row_of_the_situation(
         (0.6, "Horovod's all-reduce in fp16", "in fp16"),
         (1.4, "the 7-bit all-reduce", "in 7 bits"),
         (2.7, "the 4-bit all-reduce", "in 7 or 4 bits"),
-        (3.4, "the 4-bit all-reduce", "the all-reduce in 4 bits"),
+        (3.4, "the all-reduce in five levels", "the all-reduce in five levels"),
         (8.0, "gossip in 4 bits with a delay", "gossip in 4 bits, and a delay"),
     ],
 )
@@ -206,8 +206,9 @@ def test_plan_names_what_a_job_keeps_whose_steps_are_as_predicted(nodes: int, tr
     [
         (4, 0.1, False, "method='auto'", "should choose Horovod's all-reduce, with a step of"),
         (4, 3.0, False, "method='auto'", "should choose the 4-bit all-reduce, with"),
-        (64, 4.0, False, "method='auto'", "should choose the 4-bit all-reduce, with"),
-        (4, 50.0, False, "recipe='sparse'", "in 4 bits, if your script and data allow it"),
+        (64, 4.0, False, "method='auto'", "should choose the all-reduce in five levels, with"),
+        (4, 8.0, False, "recipe='sparse'", "with a delay, if your script and data allow it"),
+        (4, 50.0, False, "recipe='sparse'", "should choose the all-reduce in five levels, with"),
         (4, 3.0, True, "recipe='accurate', bits=4", ""),
     ],
 )
@@ -259,13 +260,14 @@ def test_readme_and_plan_advise_what_was_measured_to_be_fastest_of_ours(
 ) -> None:
     """Four hosts trained a transformer of 1.7 million weights to all-reduce's loss.
 
-    The row ``int4`` did not take part.
+    The rows ``int4`` and ``five-levels`` did not take part.
     """
     band = next(name for name, band in tables.BANDS.items() if transfer <= band.end)
     job = Job.of(4, 1, 4 * 1_700_000, 0.27)
     speeds = Speeds.of_link(megabits * 1e6, round_trip / 2e3, sites and Speeds.of_link(10e9))
     job = in_sites(job, sites, speeds) if sites else job
-    measured = [(row, step) for row, step in recommend(job, speeds).rows if row.name != "int4"]
+    rows = recommend(job, speeds).rows
+    measured = [(row, step) for row, step in rows if row.name not in ("int4", "five-levels")]
     assert among(measured, job.nodes).arguments == fastest
     assert band == "int4" or next(row.text for row in CHOICES if row.name == band) == fastest
 
@@ -360,7 +362,7 @@ def test_the_overhead_of_a_step_is_half_of_what_attach_adds_on_a_fast_link() -> 
     ("more", "machines", "steps_alone", "steps", "stay"),
     [
         ("--bandwidth 10mbit", 4, 2.5, 1.05, False),
-        ("--bandwidth 10mbit --equal-gradients", 4, 2.5, 1.0, True),
+        ("--bandwidth 10mbit --equal-gradients", 4, 2.5, 1.05, True),
         ("--bandwidth 100kbit --nodes 2", 2, 1.6, 1.0, True),
         ("--sites 3,3 --uplink 5mbit --bandwidth 200mbit", 6, 2.5 + math.log2(1.5), 1.0, True),
         ("--nodes 17", 17, 5.1, 1.0, False),

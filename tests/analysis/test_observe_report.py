@@ -217,7 +217,7 @@ def test_printed_parts_add_up(seconds: list[float]) -> None:
         ({}, {"timing": "backward", "wire_dtype": "int8"}, "gossip in 4 bits"),
         ({}, {"timing": "backward", "wire_dtype": "int4"}, "Use larger batches"),
         ({}, {"method": "AllReduce()", "timing": "backward"}, "Try recipe='accurate'"),
-        ({}, {"method": "RoundedAllReduce(bits=7)"}, "Try recipe='accurate', bits=4"),
+        ({}, {"method": "RoundedAllReduce(bits=7)"}, "Try recipe='accurate', levels=5"),
         ({}, {"method": "LocalSGD(base='none', period=16)"}, "recipe='sparse'"),
         ({}, {"method": "Mine()", "timing": "atc"}, "gossip in 4 bits"),
         ({}, {"wire_dtype": "int4"}, "recipe='sparse'"),

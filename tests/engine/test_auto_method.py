@@ -18,7 +18,7 @@ from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 SHUFFLED = Finding(SHUFFLED_DATA, 6, "")
 SKEW = Finding(DATA_SKEW, 6, "the nodes' data differ")
-FOUR_BITS = RoundedAllReduce(bits=4)
+FIVE_LEVELS = RoundedAllReduce(levels=5)
 SLOW = 1.6
 UNEVEN = Cluster(((0, 1), (2,), (3, 4, 5)))
 
@@ -64,7 +64,7 @@ def test_it_quantizes_the_all_reduce_where_that_hides_the_transfer():
 
 def test_on_a_slow_link_it_tries_gossip_after_the_all_reduces():
     job = job_with(SLOW, SHUFFLED)
-    assert job.train(TRIAL).method == FOUR_BITS
+    assert job.train(TRIAL).method == FIVE_LEVELS
     before = job.step_seconds()
     assert job.settle().method == Crossover()
     assert job.choice == ("delayed", "int4")
@@ -84,7 +84,7 @@ def test_the_printed_options_of_gossip_include_a_correction_that_is_in_effect():
 
 def test_it_gossips_only_once_the_data_are_known_to_be_shuffled_however_late_that_is():
     job = job_with(SLOW).train(12 * TRIAL)
-    assert job.method == FOUR_BITS
+    assert job.method == FIVE_LEVELS
     job.engines[0].tuner.take_finding(SHUFFLED)
     assert job.train(2 * ALARM).method == Crossover()
 
@@ -92,8 +92,8 @@ def test_it_gossips_only_once_the_data_are_known_to_be_shuffled_however_late_tha
 def test_with_skew_it_never_gossips_and_says_so_once():
     job = job_with(SLOW, SHUFFLED, SKEW).train(6 * TRIAL)
     (line,) = job.said
-    assert job.method == FOUR_BITS
-    assert "recipe='accurate', bits=4" in line
+    assert job.method == FIVE_LEVELS
+    assert "recipe='accurate', levels=5" in line
     assert line.endswith("will not gossip, since the nodes' data differ.")
 
 
@@ -104,7 +104,7 @@ def test_a_finding_that_changes_nothing_is_not_mentioned():
 
 def test_it_returns_to_the_exact_all_reduce_when_the_link_has_become_fast():
     job = job_with(SLOW, SKEW, cluster=2)
-    assert job.train(3 * TRIAL).method == FOUR_BITS
+    assert job.train(3 * TRIAL).method == FIVE_LEVELS
     job.set_transfer(0.001)
     assert job.train(8 * TRIAL).method == AllReduce()
 
@@ -112,7 +112,7 @@ def test_it_returns_to_the_exact_all_reduce_when_the_link_has_become_fast():
 def test_it_does_not_gossip_if_the_optimizers_state_could_not_be_merged():
     job = job_with(SLOW, SHUFFLED)
     job.states[0].obstacle = "the state has 8 bits"
-    assert job.settle().method == FOUR_BITS
+    assert job.settle().method == FIVE_LEVELS
     assert job.said[0].endswith("since the state has 8 bits.")
 
 
@@ -123,7 +123,7 @@ def test_a_finding_on_any_rank_ends_gossip_long_before_the_next_review(rank, ste
     for engine in job.engines:
         engine.tuner._rounds_to_review = 100
     job.train(steps).engines[rank].tuner.take_finding(SKEW)
-    assert job.train(2 * ALARM).method == FOUR_BITS
+    assert job.train(2 * ALARM).method == FIVE_LEVELS
 
 
 def test_it_takes_more_bits_where_the_error_of_few_is_too_large():
@@ -192,7 +192,7 @@ def test_a_checkpoint_keeps_a_finding():
     first.engines[0].tuner.take_finding(SKEW)
     second = resumed(until_all_reduce(first), SLOW)
     second.engines[0].tuner.take_finding(SHUFFLED)
-    assert second.settle().method == FOUR_BITS
+    assert second.settle().method == FIVE_LEVELS
 
 
 @pytest.mark.parametrize(
@@ -210,9 +210,10 @@ def test_a_damaged_choice_is_refused():
 
 
 def test_two_optimizers_have_one_method_and_the_findings_of_both():
-    first = job_with(SLOW / 2, SHUFFLED)
+    coarse = Finding(QUANTIZATION_ERROR, 6, "they are coarse", ("five-levels",))
+    first = job_with(SLOW / 2, SHUFFLED, coarse)
     second = job_with(SLOW / 2, SHUFFLED, beside=first)
     assert first.train(3 * TRIAL).method == second.method == Crossover()
     second.engines[0].tuner.take_finding(SKEW)
-    assert until_all_reduce(first).train(2 * ALARM).method == second.method == FOUR_BITS
+    assert until_all_reduce(first).train(2 * ALARM).method == second.method == RoundedAllReduce(4)
     assert first.said[-1].endswith("since the nodes' data differ.")

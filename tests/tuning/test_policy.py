@@ -105,8 +105,8 @@ def test_times_that_keep_changing_do_not_spend_the_run_on_trials():
         (8, 1.2, "SGD", "accurate"),
         (8, 2.3, "SGD", FOUR_BITS),
         (8, 12.0, "SGD", "delayed int4"),
-        (8, 5.0, "ADAPTIVE", FOUR_BITS),
-        (16, 4.0, "CORRECTED", FOUR_BITS),
+        (8, 5.0, "ADAPTIVE", "five-levels"),
+        (16, 4.0, "CORRECTED", "five-levels"),
     ],
 )
 def test_gossip_must_pay_for_the_further_steps_of_the_worst_task(

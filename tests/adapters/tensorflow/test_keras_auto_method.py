@@ -110,4 +110,4 @@ def test_a_tape_chooses_among_the_all_reduces(me: Rank) -> None:
         for inputs in np.random.default_rng(me.rank).normal(size=(2 * TRIAL, ROWS, WIDTH)):
             step(inputs.astype(np.float32))
     assert len(set(me.gather(model.get_weights()[0].tobytes()))) == 1
-    assert any("bits=4" in line and "a gradient tape" in line for line in told)
+    assert any("levels=5" in line and "a gradient tape" in line for line in told)

@@ -20,6 +20,7 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.checks.data_skew import DataSkew
 from gossip_hvd.torch.core.checks import checked_steps
 from gossip_hvd.torch.core.checks.local_parameters import GradientMarks
+from gossip_hvd.tuning.config import ALL_REDUCES
 from gossip_hvd.tuning.findings import DATA_SKEW, RARE_ROWS, SHARED_UPDATES, SHUFFLED_DATA
 
 pytestmark = pytest.mark.large_model
@@ -184,7 +185,8 @@ def test_a_table_that_is_unfrozen_later_learns_as_with_horovod(me: Rank) -> None
             assert frozen_steps < 200
         run.model[0].requires_grad_(True)
         assert not run.train(20).gossips
-        assert not run.train(130).gossips
+        steps = round(150 * ALL_REDUCES["five-levels"].more_steps)  # as the job has counted them
+        assert not run.train(steps - 20).gossips
     control = Words(me, by_horovod=True)
     for steps in (frozen_steps, 150):
         for _ in range(steps):  # Horovod's optimizer cannot unfreeze a parameter.

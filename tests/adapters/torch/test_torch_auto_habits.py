@@ -387,7 +387,7 @@ class EventfulScript(UsesGradScaler):
 
 
 EVENTS = ("commit", "restore", "save", "load", "freeze_or_unfreeze", "skip", "join")
-ALL_REDUCES = ("host", "host-fp16", "allreduce", "accurate-4")
+ALL_REDUCES = ("host", "host-fp16", "allreduce", "accurate-4", "normalized-4", "five-levels")
 
 
 @needs_scaler
