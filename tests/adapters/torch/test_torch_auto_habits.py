@@ -302,7 +302,7 @@ def test_the_first_all_reduce_after_gossip_starts_from_equal_replicas(me: Rank) 
 
 @on_ranks([Job(2)])
 def test_a_restore_and_a_new_optimizer_merge_what_gossip_has_left_apart(me: Rank) -> None:
-    with scripted({2: "gossip-delayed", 6: "allreduce", 12: "gossip-delayed"}), warned(me):
+    with scripted({2: "gossip-delayed", 6: "allreduce", 12: "gossip-int4"}), warned(me):
         script = Script(me)
         script.train(5)
         state = hvd.elastic.TorchState(script.model, script.optimizer)
