@@ -154,7 +154,7 @@ class Tuner:
         self._auto, self._ratio, self.optimizer = auto, ratio, optimizer
         self._job, self.timer = job or JobTuners(), timer or RoundTimer()
         self._job.add(self)
-        self._evidence = self._reviewed = Evidence()  # this rank's; all ranks' at the last review
+        self._evidence = self._reviewed = Evidence()  # this rank's; all ranks' at the last decision
         self._gossips = self._has_chosen = False
         self._lost = 0.0
         self._alarm: BackgroundVote | None = None
@@ -389,7 +389,7 @@ class Tuner:
         state = self.state
         smallest = (*SMALLEST, "samples", "is_tiny")
         agreed = yield from vote(self.rounds, self._ballot(), PURPOSE, smallest)
-        evidence = self._reviewed = _evidence_in(agreed)
+        evidence = _evidence_in(agreed)
         self._add_evidence(evidence)
         if agreed.is_out_of_data:  # Gossip would spread the weights of a node that has no data.
             self._window.begin(0)
@@ -414,6 +414,7 @@ class Tuner:
     def _decide(self, review: Review) -> Steps:
         state = policy.update(self.state, review)
         yield from self._enter(state)
+        self._reviewed = review.evidence
         if state.is_settled:
             self._has_chosen = True
             self._window.keep_last(2)
