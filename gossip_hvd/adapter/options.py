@@ -37,7 +37,7 @@ NOTHING_TO_CHOOSE = (
     "wire_dtype nor segments to choose."
 )
 BEGINS_WITH_ALL_REDUCE = (
-    "It begins with an exact all-reduce, and keeps only what it measures to be faster."
+    "It averages gradients exactly, until it has measured that another way is faster."
 )
 
 Timing = Literal["backward", "blocking", "delayed", "auto", "atc", "awc"]

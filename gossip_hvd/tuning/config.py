@@ -15,7 +15,7 @@ from gossip_hvd.tuning.choices import CHOICES, ONE_SEGMENT
 ALL_REDUCES = {row.name: row for row in CHOICES if row.method.needs.replicated}
 """The rows of the table of choices that average gradients, by name; the exact one is first."""
 
-HOST, HOST_FP16 = "host", "host-fp16"
+HOST, HOST_FP16, EXACT = "host", "host-fp16", "allreduce"
 HOST_ALL_REDUCES = {HOST: HostAllReduce(), HOST_FP16: HostAllReduce(fp16=True)}
 
 

@@ -34,7 +34,8 @@ class MeasuredChoice:
     Attributes:
         exchange: what it does, such as ``"the 4-bit all-reduce"``.
         gossips: whether the nodes' weights differ under it.
-        arguments: of ``DistributedOptimizer`` that make the same choice without trials, as text.
+        arguments: of ``DistributedOptimizer`` that make the same choice without trials, as text;
+            empty for the host library, which the script has without gossip_hvd.
         since: the number of the first round since which it has run without a break.
         step: the seconds of a step with it.
         baseline: the exchange with which the job has begun, such as ``"Horovod's all-reduce"``.
@@ -98,10 +99,10 @@ def announcement(choice: MeasuredChoice, typed: str, *, begins_gossip: bool) -> 
     differ = ", so the nodes' weights now differ" if begins_gossip else ""
     if choice.baseline_step is not None:
         step += f", and {in_words(choice.baseline_step)} with {choice.baseline}"
-    return (
-        f"{typed} uses {choice.exchange} from step {choice.since + 1} on{differ}. {step}. For a "
-        f"run without trials, pass {choice.arguments} in place of {typed}."
-    )
+    line = f"{typed} uses {choice.exchange} from step {choice.since + 1} on{differ}. {step}."
+    if not choice.arguments:
+        return line
+    return f"{line} For a run without trials, pass {choice.arguments} in place of {typed}."
 
 
 def changed_without_trial(exchange: str, arguments: str, typed: str, number: int) -> str:

@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from gossip_hvd.tuning.config import ExchangeConfig
+from gossip_hvd.tuning.config import EXACT, ExchangeConfig
 from gossip_hvd.tuning.estimates import Estimates
 from gossip_hvd.tuning.measurements import RecentSteps
 from gossip_hvd.tuning.probing import rounds_between_probes
@@ -50,7 +50,7 @@ BUDGET, SHORTEST_RUN = 0.015, 1000
 LEAST_LOSS = 0.1
 """The part of each step of a failed trial that counts as lost in any case."""
 
-RESTART_SECONDS, MERGE_COPIES = 0.4, 3
+RESTART_SECONDS, MERGE_COPIES = 0.2, 3
 """What leaving the host library and returning costs; the copies of the model that gossip sends
 in its first round and in the merge after it."""
 
@@ -147,7 +147,7 @@ def update(state: PolicyState, review: Review) -> PolicyState:
     if state.is_first_look and not _is_evidently_slow(state, estimates):
         return _after_first_look(before)
     if _needs_more_steps(state, review, estimates):
-        return replace(state, rounds_to_review=TRIAL)
+        return replace(state, is_first_look=False, rounds_to_review=TRIAL)
 
     state = _end_trial(state, review, estimates)
     state = _obey_evidence(state, review, estimates)
@@ -159,6 +159,16 @@ def update(state: PolicyState, review: Review) -> PolicyState:
     if review.job.cannot_return_from(wanted):
         return replace(_change_to(state, wanted, review), kept=wanted, usual=review.steps)
     return replace(_change_to(state, wanted, review), usual=None)
+
+
+def while_out_of_data(state: PolicyState) -> PolicyState:
+    """Return the state after a review in which some rank only follows the others, as in ``join``.
+
+    Such steps say nothing, and gossip would spread the weights of a node that has no data. So only
+    a trial among all-reduces is broken off.
+    """
+    present = state.kept if state.kept.method and state.present.method else state.present
+    return replace(state, present=present, is_first_look=False, rounds_to_review=TRIAL)
 
 
 def postponed(state: PolicyState) -> PolicyState:
@@ -210,13 +220,17 @@ def _after_first_look(state: PolicyState) -> PolicyState:
 
 
 def _needs_more_steps(state: PolicyState, review: Review, estimates: Estimates) -> bool:
-    """Whether a trial's steps vary too much to tell its result."""
-    steps = state.timings[state.present]
-    if state.present == state.kept or state.is_first_look or steps.timed >= LONGEST_TRIAL - 2:
+    """Whether a trial's steps vary too much to tell its result, or the checks need more of them."""
+    present, kept = state.present, state.kept
+    steps = state.timings[present]
+    if present == kept or steps.timed >= LONGEST_TRIAL - 2 or not _is_allowed(present, review):
         return False
-    difference = abs(estimates.cost(state.present) - estimates.cost(state.kept))
+    has_verdict = review.evidence.is_shuffled or review.evidence.forbids_gossip
+    if kept.is_host and not (present.is_host or has_verdict) and _wants_gossip(state, estimates):
+        return present.method == EXACT
+    difference = abs(estimates.cost(present) - estimates.cost(kept))
     is_noisy = steps.error > (MARGIN - 1) * steps.step
-    return is_noisy and difference < 2 * steps.error and _is_allowed(state.present, review)
+    return is_noisy and difference < 2 * steps.error and not state.is_first_look
 
 
 # 2. The end of a trial -------------------------------------------------------------------------
@@ -323,6 +337,11 @@ def _promises_gain(config: ExchangeConfig, state: PolicyState, estimates: Estima
     return estimates.cost(state.kept) > max(TOLERANCE * cost, cost + noise)
 
 
+def _wants_gossip(state: PolicyState, estimates: Estimates) -> bool:
+    gossips = [one for one in state.candidates if not one.method and estimates.model.allows(one)]
+    return any(_promises_gain(one, state, estimates) for one in gossips)
+
+
 def _is_within_budget(state: PolicyState, review: Review, estimates: Estimates) -> bool:
     return state.lost <= BUDGET * max(review.number, SHORTEST_RUN) * estimates.step(state.kept)
 
@@ -361,12 +380,10 @@ def _settle(state: PolicyState, review: Review, estimates: Estimates) -> PolicyS
     rounds = min(rounds_between_probes(step, review_seconds), MOST_ROUNDS)
     growth = 4 if job.late else 2
     rounds = min(rounds, growth * (state.rounds_to_review if state.is_settled else TRIAL))
-    gossips = [one for one in state.candidates if not one.method and estimates.model.allows(one)]
     return replace(
         _change_to(state, kept, review),
         usual=state.usual or state.timings[kept],
         is_first_look=False,
         rounds_to_review=rounds,
-        wants_gossip=bool(kept.method)
-        and any(_promises_gain(one, state, estimates) for one in gossips),
+        wants_gossip=bool(kept.method) and _wants_gossip(state, estimates),
     )

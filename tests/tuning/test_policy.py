@@ -13,7 +13,7 @@ from gossip_hvd.tuning.choices import suitable
 from gossip_hvd.tuning.config import ExchangeConfig, candidates
 from gossip_hvd.tuning.forecast import forecast
 from gossip_hvd.tuning.measurements import Lateness
-from gossip_hvd.tuning.policy import TRIAL, Evidence
+from gossip_hvd.tuning.policy import TRIAL, Evidence, while_out_of_data
 from gossip_hvd.tuning.step_time import StepModel
 from gossip_hvd.tuning.steps_needed import GOSSIP_STEPS, GossipSteps, OptimizerKind
 
@@ -220,6 +220,18 @@ def test_one_peer_is_taken_on_as_many_nodes_as_plan_advises_it_for(nodes):
     model = StepModel(0.25, 0.0, late=Lateness(0.25, 0.5, 0.4, 0.2, 0.08), nodes=nodes)
     config = forecast(candidates(RECIPE, Crossover(), nodes), model).config
     assert config.has_one_peer == any(row.segments for row in suitable(nodes, late=True))
+
+
+def test_a_join_breaks_off_the_trial_of_an_all_reduce_but_not_gossip():
+    among_all_reduces, gossiping = (Run(link(1.0, 20.0, nodes=4)).train(n).state for n in (4, 21))
+    assert while_out_of_data(among_all_reduces).present.is_host
+    assert while_out_of_data(gossiping).present == gossiping.present != gossiping.candidates[0]
+
+
+def test_short_steps_leave_the_checks_time_for_their_verdict():
+    late = Lateness(0.03, 0.06, 0.05, 0.02, 0.005, 0.06)
+    run = Run(link(0.03, 0.001, nodes=4, late=late), evidence=Evidence()).train(3 * TRIAL)
+    assert run.ran[TRIAL:] == ["allreduce"] * 2 * TRIAL
 
 
 def test_reviews_become_rare():

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from gossip_hvd.analysis.costs.prediction import Prediction
 from gossip_hvd.methods.plan import BACKWARD
 from gossip_hvd.tuning.choices import Choice
-from gossip_hvd.tuning.config import ALL_REDUCES, HOST, HOST_FP16, ExchangeConfig
+from gossip_hvd.tuning.config import ALL_REDUCES, EXACT, HOST, HOST_FP16, ExchangeConfig
 from gossip_hvd.tuning.estimates import Estimates
 from gossip_hvd.tuning.forecast import forecast, forecast_of_method
 from gossip_hvd.tuning.measurements import Lateness, RecentSteps
@@ -19,7 +19,7 @@ from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 Rows = Sequence[tuple[Choice, Prediction]]
 
-EXACT = ExchangeConfig(BACKWARD, None, method=next(iter(ALL_REDUCES)))
+OURS = ExchangeConfig(BACKWARD, None, method=EXACT)
 
 
 @dataclass(frozen=True)
@@ -53,9 +53,9 @@ def by_auto_method(rows: Rows, nodes: int, optimizer: OptimizerKind) -> AutoStep
     The host library is taken to be as fast as our exact all-reduce.
     """
     pairs = _by_config(rows)
-    if nodes < 2 or EXACT not in pairs or all(row.method.needs.replicated for row, _ in rows):
+    if nodes < 2 or OURS not in pairs or all(row.method.needs.replicated for row, _ in rows):
         return None
-    row, exact = pairs[EXACT._replace(method=HOST)] = pairs[EXACT]
+    row, exact = pairs[OURS._replace(method=HOST)] = pairs[OURS]
     found = forecast_of_method(*_as_measured(pairs, nodes, optimizer), only_known=True)
     if found.config.method != HOST_FP16:
         return AutoStep(describe(found.config), *pairs[found.config])
@@ -68,7 +68,7 @@ def _by_config(rows: Rows) -> dict[ExchangeConfig, tuple[Choice, Prediction]]:
     found = {}
     for row, step in rows:
         if row.name in ALL_REDUCES:
-            found[EXACT._replace(method=row.name)] = row, step
+            found[OURS._replace(method=row.name)] = row, step
         elif row.is_among_auto:
             found[ExchangeConfig(row.timing, row.wire_dtype, row.segments)] = row, step
     return found

@@ -47,7 +47,8 @@ class Announcer:
             since: the round of the last change.
             overlaps: whether ``timing="backward"``, if typed, would send during backward.
         """
-        kept, baseline = state.kept, state.candidates[0]
+        kept, ruled_out = state.kept, review.evidence.ruled_out
+        baseline = next(one for one in state.candidates if one.method not in ruled_out)
         arguments = self._arguments(kept, review, rounds, overlaps=overlaps)
         if kept not in state.timings:
             exchange = self._in_words(kept, rounds.method)
@@ -96,7 +97,7 @@ class Announcer:
     ) -> str:
         """Return what to type for these options."""
         if config.method:
-            return f"{config}"
+            return "" if config.is_host else f"{config}"
         if config.timing == BACKWARD and not overlaps:
             config = config._replace(timing=BLOCKING)
         method = rounds.method

@@ -391,9 +391,9 @@ class Tuner:
         agreed = yield from vote(self.rounds, self._ballot(), PURPOSE, smallest)
         evidence = _evidence_in(agreed)
         self._add_evidence(evidence)
-        if agreed.is_out_of_data:  # Gossip would spread the weights of a node that has no data.
+        if agreed.is_out_of_data:
             self._window.begin(0)
-            yield from self._enter(replace(state, is_first_look=False, rounds_to_review=TRIAL))
+            yield from self._enter(policy.while_out_of_data(state))
         elif agreed.leader_rounds:
             yield from self._enter(self._as_follower(agreed, evidence))
         elif agreed.steps.timed < (1 if state.is_first_look else 2):
