@@ -10,6 +10,7 @@ node. Scope ``"world"`` is for scripts that call Horovod's own world operations.
 from __future__ import annotations
 
 import atexit
+import functools
 import os
 import sys
 from collections.abc import Callable
@@ -82,6 +83,9 @@ class _Launcher:
         ranks = tuple(range(session.world.size)) if everywhere else session.node_ranks
         if everywhere:
             sets, others = _process_sets(session, hvd, process_sets, alike)
+            if session.scope == "node":  # for the program's own calls of Horovod
+                alone = (node for node in session.cluster.nodes if len(node) == 1)
+                sets |= {node: hvd.ProcessSet([*node]) for node in alone}
         else:
             inside = (some for some in alike if some[0] in ranks)
             sets, others = {some: hvd.ProcessSet([*map(ranks.index, some)]) for some in inside}, []
@@ -111,13 +115,15 @@ class _Launcher:
         all_ranks = node_set_of(hvd, range(size))
         if session.scope == "world":
             return HostSpan("Horovod", all_ranks, size)
-        span = RestartedHorovod(hvd, all_ranks, size, session.world, self._restart)
+        node_set = session.process_sets[self._framework] or node_set_of(hvd)
+        restart = functools.partial(self._restart, node_set)
+        span = RestartedHorovod(hvd, all_ranks, size, node_set, session.world, restart)
         if len(node) > 1:  # Horovod numbers sets in the order in which it is given them.
             number = 1 + _shared_nodes(session).index(node)
             span.node_sets = [node_set_of(hvd), node_set_of(hvd, node, number)]
         return span
 
-    def _restart(self, everywhere: bool) -> None:
+    def _restart(self, node_set: Any, everywhere: bool) -> None:
         """Start it again in scope ``"node"``; the session's process sets keep their meaning."""
         session, hvd = self._session, self._hvd
         # The framework's own ``shutdown`` and ``init`` would drop the results of operations.
@@ -128,8 +134,8 @@ class _Launcher:
         table._basics = basics  # type: ignore[attr-defined]
         sets = self.start(basics.init, None, everywhere=everywhere)
         atexit.unregister(basics.shutdown)  # It would run before the session has ended.
-        if (node_set := session.process_sets[self._framework]) is not None:
-            _redirect(node_set, sets.get(session.node_ranks) or node_set_of(hvd))
+        # Its ranks still count from 0, and ``direct_calls.py`` translates roots.
+        node_set.process_set_id = sets[session.node_ranks].process_set_id if everywhere else 0
         if (shard_set := self.shard_set_in(sets)) is not None:
             _redirect(session.shard_set, shard_set)
         if (timeline := session.service(Timeline)).path:

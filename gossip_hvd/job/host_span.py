@@ -75,6 +75,7 @@ class RestartedHorovod(HostSpan):
     Args:
         hvd: the framework's Horovod module.
         all_ranks, size: see ``HostSpan``.
+        node_set: the node's process set, which keeps its meaning; also for a node of one rank.
         world: all ranks.
         restart: restarts Horovod with all ranks if given True, and else with those of the node.
 
@@ -85,10 +86,17 @@ class RestartedHorovod(HostSpan):
     """
 
     def __init__(
-        self, hvd: Any, all_ranks: Any, size: int, world: Gatherer, restart: Callable[[bool], None]
+        self,
+        hvd: Any,
+        all_ranks: Any,
+        size: int,
+        node_set: Any,
+        world: Gatherer,
+        restart: Callable[[bool], None],
     ) -> None:
         super().__init__("Horovod", all_ranks, size)
         self._hvd, self._world, self._restart = hvd, world, restart
+        self.node_set = node_set
         self.is_wide = self.is_pinned = False
         self.graphs: weakref.WeakSet[Any] = weakref.WeakSet()
 

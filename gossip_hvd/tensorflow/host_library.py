@@ -19,9 +19,8 @@ from gossip_hvd.tensorflow.variable_memory import native
 
 def watch_graphs_of_the_node() -> None:
     """Keep Horovod from a restart while a graph exists that names the node's set by its number."""
-    current = session.current()
-    span, node_set = current.host_spans.get("tensorflow"), current.process_sets["tensorflow"]
-    if not isinstance(span, RestartedHorovod) or node_set is None:
+    span = session.current().host_spans.get("tensorflow")
+    if not isinstance(span, RestartedHorovod):
         return
 
     def note_graph() -> None:
@@ -32,7 +31,7 @@ def watch_graphs_of_the_node() -> None:
             graph = outer
         span.graphs.add(graph)
 
-    node_set.listeners += (note_graph,)
+    span.node_set.listeners += (note_graph,)
 
 
 def devices_of(variables: Sequence[Any]) -> Devices:

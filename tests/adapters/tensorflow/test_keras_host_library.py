@@ -216,3 +216,29 @@ def test_a_graph_of_the_script_that_names_the_node_keeps_its_meaning(me: Rank) -
             assert spans_all_ranks()
             assert node is None or [*in_node(tf.constant(me.rank))] == [sum(ranks), ranks[-1]]
     assert run.error < 1e-6
+
+
+@on_ranks([Job(3, adapter="tensorflow", sites="0;1,2")])
+def test_direct_calls_see_the_node_while_horovod_spans_all_ranks(me: Rank) -> None:
+    tf, horovod = import_module("tensorflow"), import_module("horovod.tensorflow")
+    node, ranks = hvd.node_process_set(), me.nodes[me.node]
+
+    def direct(own):
+        with tf.GradientTape() as tape:
+            tape.watch(own)
+            last = horovod.broadcast(own, len(ranks) - 1)
+        numbers = horovod.rank(), horovod.rank_op(), horovod.size_op()
+        return [last, tape.gradient(last, own), horovod.allreduce(own), *numbers]
+
+    place = ranks.index(me.rank)
+    expected = [ranks[-1], me.rank == ranks[-1], np.mean(ranks), place, place, len(ranks)]
+    with scripted({1: "host", 3: "allreduce"}):
+        run, in_graph = Run(me).train(2), tf.function(direct)
+        assert spans_all_ranks()
+        assert direct(tf.constant(float(me.rank))) == expected
+        if node is not None:
+            assert horovod.broadcast_object(me.rank, node.ranks[0], process_set=node) == ranks[0]
+        for _ in range(2):
+            assert in_graph(tf.constant(float(me.rank))) == expected
+            run.train(2)
+    assert run.error < 1e-6

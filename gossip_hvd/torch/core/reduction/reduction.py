@@ -570,7 +570,10 @@ class NodeReduction:
 
     def _gradients(self, members: Sequence[Named]) -> list[torch.Tensor]:
         """Return the gradients, weighed, and sparse where those of the node are."""
-        scales, as_dense, found = self._reducers.scales(), self.options.sparse_as_dense, []
+        scales, found = self._reducers.scales(), []
+        # Horovod refuses to gather rows while a rank of the process set is in its ``join``.
+        may_meet_join = self._host is not None and self._reducers.host_adds_zeros
+        as_dense = self.options.sparse_as_dense or may_meet_join
         for name, parameter in members:
             key, gradient = id(parameter), parameter.grad
             if gradient is None:
