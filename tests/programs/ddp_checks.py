@@ -189,8 +189,10 @@ def auto_with_the_host_library_is_ddp() -> None:
         ]
     theirs, ours = made(), made()
     theirs[0].register_comm_hook(None, fp16_compress_hook)
+    ours[0].register_comm_hook(None, fp16_compress_hook)
     with scripted({1: "host-fp16"}):
-        ddp.attach(*ours, method="auto")
+        with warned("method='auto' sends fewer bytes by itself"):
+            ddp.attach(*ours, method="auto")
         for run in (theirs, ours):
             train(*run)
     torch.testing.assert_close(

@@ -37,12 +37,13 @@ PRIVATE_NAMES = (
 """Attributes of a DDP that are needed to replace its reducer."""
 
 
-def follower_of(ddp: Any, *, overlaps: bool) -> Follower:
+def follower_of(ddp: Any, *, overlaps: bool, is_auto: bool) -> Follower:
     """Return the follower of a DDP, which is made at its first optimizer; all ranks must call.
 
     Args:
         ddp: the wrapper.
         overlaps: whether this optimizer's rounds may start during backward.
+        is_auto: whether it has ``method="auto"``.
 
     Raises:
         ConfigError: for options or a version of DDP that cannot be kept.
@@ -54,7 +55,7 @@ def follower_of(ddp: Any, *, overlaps: bool) -> Follower:
     if ddp.process_group.size() != group_size:
         raise _refusal("a process group of some ranks")
     is_kept = torchrun.group_is_node() and not overlaps
-    return KeptReducer(ddp) if is_kept else ReplacedReducer(ddp)
+    return KeptReducer(ddp) if is_kept else ReplacedReducer(ddp, is_auto=is_auto)
 
 
 class Follower:
@@ -150,15 +151,20 @@ def _before_forward(ddp: Any, _: object) -> None:
 class ReplacedReducer(Follower):
     """Takes the place of a DDP's reducer and logger."""
 
-    def __init__(self, ddp: Any) -> None:
+    def __init__(self, ddp: Any, *, is_auto: bool) -> None:
         _require_known_version(ddp)
         super().__init__(ddp)
         current, data = session.current(), ddp.logger._get_ddp_logging_data()
         if hook := data.strs_map.get("comm_hook"):
+            advice = (
+                "method='auto' sends fewer bytes by itself where that is faster."
+                if is_auto
+                else 'To send fewer bytes, pass method="auto", or wire_dtype beside a method of '
+                "gossip."
+            )
             messages.warn(
                 "communication hook",
-                f"attach replaces DDP's communication hook {hook}. To send fewer bytes, pass "
-                'method="auto", or wire_dtype beside a method of gossip.',
+                f"attach replaces DDP's communication hook {hook}. {advice}",
                 where="rank_0",
             )
         norms = (one for one in ddp.modules() if isinstance(one, torch.nn.SyncBatchNorm))
