@@ -3,6 +3,7 @@
     NAME.json          the names, arguments, variables and flags that it was the first to offer
     NAME.reached.json  the same for members of the objects that those names lead to; from ef1fd43 on
     NAME.tar.xz        checkpoints and the weights one step later, records, an observed run, `bench`
+    8c80d1a.auto.tar.xz  checkpoints of 0.10.0's method="auto", which ``auto_sample.py`` has written
 
 To add a release, add its name to ``RELEASES`` and run in ``tests``:
 

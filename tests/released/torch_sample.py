@@ -46,7 +46,8 @@ class Training:
             if case.endswith("adam")
             else torch.optim.SGD(self.model.parameters(), 0.05, momentum=0.9)
         )
-        options = {"method": "crossover", "segments": "one", **CASES[case]}
+        named = {"method": "crossover", "segments": "one"}
+        options = {"method": "auto"} if case == "auto" else named | CASES[case]
         self.optimizer = hvd.DistributedOptimizer(plain, self.model.named_parameters(), **options)
 
     def step(self) -> Any:

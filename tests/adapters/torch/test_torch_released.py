@@ -10,7 +10,9 @@ import torch
 from rank import Rank
 from ranks import Job, on_ranks
 from released import RELEASES, stored_by
-from released.torch_sample import EXTRA, Training
+from released.auto_sample import SCHEDULES, STEPS
+from released.torch_sample import EXTRA, SIZES, Training
+from scripted import config_named, scripted
 
 import gossip_hvd.torch as hvd
 from gossip_hvd import messages
@@ -42,6 +44,42 @@ def test_three_nodes_go_on_from_the_mean_of_a_released_checkpoint(me: Rank) -> N
         mean = (first[f"model//{name}"] + second[f"model//{name}"]) / 2
         torch.testing.assert_close(weights, mean)
     assert run.optimizer.gossip.round == 3
+
+
+@on_ranks([Job(2)])
+def test_checkpoints_of_the_first_method_auto_train_on_with_equal_replicas(me: Rank) -> None:
+    """The mean of the replicas follows one process, since the gradients are linear."""
+    from safetensors.torch import load_file
+
+    resumed = {"four_bits": "accurate-4", "gossip": "gossip"}
+    with stored_by("8c80d1a.auto") as folder:
+        for case in SCHEDULES:
+            with scripted({0: "host", STEPS + 2: "host"}):
+                run = Training("auto")
+                found = hvd.restore(folder / case, model=run.model, optimizer=run.optimizer)
+                present = run.optimizer.gossip.engine.tuner.state.present
+                assert present == config_named(resumed.get(case, "host")), case
+                saved = load_file(found.path / f"node{me.rank:04}.safetensors")
+                assert torch.equal(run.model[1], saved["model//1"])
+                weights = [run.step() for _ in range(6)][-1]
+            assert run.optimizer.gossip.round == STEPS + 6
+            assert run.optimizer.gossip._model.uses_host
+            assert len(set(me.gather(weights.tobytes()))) == 1, case
+            errors = np.abs(weights - in_one_process(STEPS + 6))
+            if case == "four_bits":  # Its rounding is random.
+                assert errors.mean() < 0.02
+            else:
+                assert errors.max() < 1e-5, case
+
+
+def in_one_process(steps: int):
+    """Return the weights of ``Training`` if each step has the mean gradient of both ranks."""
+    weights = np.concatenate([np.arange(size) % 7 / 8 for size in SIZES])
+    momentum = np.zeros_like(weights)
+    for _ in range(steps):
+        momentum = 0.9 * momentum + 2 * (weights - 0.7)
+        weights = weights - 0.05 * momentum
+    return weights
 
 
 def check_next_steps(me: Rank, releases) -> None:
