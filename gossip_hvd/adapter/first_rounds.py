@@ -29,7 +29,7 @@ class FirstRounds:
         self._first: int | None = None
         self._sent: dict[int, int] = {}  # by complete rounds, whenever it has grown
         self._steps: deque[int] = deque(maxlen=ROUNDS)
-        self._options: tuple[str, str | None] | None = None
+        self._options: tuple[object, ...] | None = None
 
     def stepping(self, engine: Engine) -> None:
         """Note a step, since a loop may make several rounds for one."""
@@ -48,7 +48,7 @@ class FirstRounds:
         """
         if engine.warming_up:
             return None
-        options = engine.timing, engine.wire_dtype
+        options = engine.timing, engine.wire_dtype, engine.method
         if options != self._options:  # Earlier rounds had other bytes or waits.
             self._options = options
             if self._first is not None:  # The tuner changes the options after a round.
@@ -68,7 +68,7 @@ class FirstRounds:
         begin = min(self._sent)
         if complete == begin or engine.number + 1 < self._first + ROUNDS:
             return None
-        if len(self._steps) == 1:
+        if len(self._steps) == 1 or engine.tuner.awaits_review:  # It may end this trial.
             return None
         # The fewest, since a loss scaler skips some of the first steps.
         rounds = min((b - a for a, b in pairwise(self._steps) if b > a), default=1)

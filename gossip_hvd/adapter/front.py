@@ -71,8 +71,8 @@ class Gossip(Rounds):
 
     @property
     def bytes_sent(self) -> int:
-        """Bytes that this rank has sent to other nodes."""
-        return self._model.engine.record.bytes_sent
+        """Bytes that this rank has sent to other nodes; those of the host library are estimated."""
+        return self._model.engine.record.bytes_sent + self._model.host.bytes_sent
 
     @property
     def bytes_shared(self) -> int:

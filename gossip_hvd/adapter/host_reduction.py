@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.context import Session
 from gossip_hvd.job.host_span import HostSpan
@@ -58,12 +59,14 @@ class HostReduction:
     Attributes:
         span: of the model's framework; None if it can never reach all ranks.
         current: the method by which the reduction under way spans all ranks; None if it does not.
+        bytes_sent: by the library between nodes, for this rank; see ``count_bytes``.
     """
 
     def __init__(self, key: str) -> None:
         self._key = key
         self.span: HostSpan | None = None
         self.current: HostAllReduce | None = None
+        self.bytes_sent = 0
         self._library: HostLibrary | None = None
         self._refusals = self._reductions_without = self._uses_by_others = 0
 
@@ -94,6 +97,15 @@ class HostReduction:
         if self.span and self.current:
             self.span.begin_reduction(self._key)
         return self.current
+
+    def count_bytes(self, ctx: RankContext) -> None:
+        """Count the reduction under way as a ring of the nodes, since no library reports bytes."""
+        if self.current is None:
+            return
+        fields, nodes = ctx.layout.fields, len(ctx.nodes)
+        in_fp16 = sum(min(one.nbytes, 2 * one.size) for one in fields)
+        nbytes = in_fp16 if self.current.fp16 or ctx.fp16 else ctx.layout.nbytes
+        self.bytes_sent += 2 * (nodes - 1) * nbytes // (nodes * len(ctx.nodes[ctx.node]))
 
     def follow(self, method: Method) -> None:
         """Prepare the span for the next reduction, which has this method; all ranks must call."""

@@ -304,6 +304,7 @@ class Model:
             self.count_step()
         shares, data_rank = sample_weight_of(self.session).shares, self.session.roster.data_rank_of
         self.engine.samples_of = (lambda rank: shares[data_rank(rank)]) if shares else None
+        self.host.count_bytes(self.engine.ctx)
         if (steps := self.engine.reduced(by_host=self.host.current is not None)) is not None:
             if self.engine.weights_pending:
                 self._keep_weights()

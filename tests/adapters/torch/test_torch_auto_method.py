@@ -90,7 +90,7 @@ def test_on_a_fast_link_it_stays_with_horovod(me: Rank) -> None:
             auto = Training(me, op=op).train(2 * TRIAL)
             exact = Training(me, op=op, method="allreduce").train(2 * TRIAL)
         torch.testing.assert_close(auto.values, exact.values, rtol=1e-3, atol=1e-5)
-        assert auto.gossip.bytes_sent == 0
+        assert auto.gossip.engine.record.bytes_sent == 0
         assert any(line.startswith("method='auto' keeps Horovod's all-reduce") for line in told)
         choice = auto.gossip.choice
         assert (choice.exchange, choice.gossips, choice.since) == (choice.baseline, False, 0)

@@ -17,6 +17,7 @@ from scripted import scripted
 from warned import warned
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.adapter import step_listeners
 from gossip_hvd.adapter.host_reduction import MOST_REFUSALS, Devices
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
@@ -114,10 +115,23 @@ def test_it_trains_as_one_process_with_the_scripts_arguments(me: Rank) -> None:
     for options in cases if me.job == UNEQUAL else cases[:2]:
         with scripted(TO_AND_FRO):
             run = Run(me, **options).train(8)
-        assert run.by_host[1:] == [True] * 3 + [False] * 2 + [True] * 2, options
+        assert run.by_host == [True] * 4 + [False] * 2 + [True] * 2, options
         assert run.error < 1e-6, options
         assert run.is_equal_everywhere
         assert run.library == HostLibrary("Horovod", offers_fp16=True)
+
+
+@on_ranks([Job(2)])
+def test_the_bytes_that_the_job_names_are_those_of_its_present_method(me: Rank) -> None:
+    schedule = {0: "host", 2: "host-fp16", 3: "allreduce", 6: "accurate-4"}
+    with scripted(schedule), mock.patch.object(step_listeners, "tell_first_rounds") as told:
+        run = Run(me).train(3)
+        assert run.gossip.bytes_sent == 2.5 * run.gossip.layout.nbytes
+        before = run.train(16).gossip.bytes_sent
+        in_four_bits = run.train(1).gossip.bytes_sent - before
+    if me.rank == 0:
+        named = float(told.call_args.args[0].split("sends ")[1].split(" KB")[0])
+        assert named == pytest.approx(in_four_bits / 1000, rel=0.1)
 
 
 @on_ranks([Job(2)])
@@ -211,8 +225,10 @@ def test_sync_batch_norm_and_roots_mean_the_same_in_the_worlds_horovod(me: Rank)
     assert hvd.broadcast(torch.tensor(me.rank), last, process_set=node) == last
     direct = horovod.allreduce(torch.tensor(me.rank), op=hvd.Sum, process_set=node)
     assert direct == sum(me.nodes[me.node])
-    with pytest.raises(ConfigError, match=r"host_library.py:\d+ calls Horovod's own broadcast for"):
-        horovod.broadcast(torch.ones(1), 0, process_set=node)
+    with warned(me):
+        assert horovod.broadcast(torch.tensor(me.rank), 1, process_set=node) == last
+        assert horovod.broadcast_object(me.rank, 1, process_set=node) == last
+    assert spans_all_ranks()
     assert run.error < 1e-6
 
 
@@ -241,6 +257,25 @@ def test_direct_calls_of_horovod_keep_seeing_the_node(me: Rank) -> None:
     assert run.error < 1e-6
 
 
+@on_ranks([Job(3, sites="0;1,2")])
+def test_direct_calls_see_the_node_while_horovod_spans_all_ranks(me: Rank) -> None:
+    ranks, own = me.nodes[me.node], torch.tensor([float(me.rank)], requires_grad=True)
+    with scripted({0: "host"}):
+        run = Run(me).train(2)
+        assert (horovod.rank(), horovod.size()) == (ranks.index(me.rank), len(ranks))
+        assert horovod.allreduce(own) == sum(ranks) / len(ranks)
+        assert horovod.allgather_object(me.rank) == [*ranks]
+        assert horovod.broadcast_object(me.rank) == ranks[0]
+        if me.node:  # No other node takes part.
+            parts, _ = horovod.alltoall(torch.full((3,), me.rank), torch.IntTensor([1, 2]))
+            assert parts.tolist() == sorted([*ranks] * me.rank)
+        last = horovod.broadcast(own, len(ranks) - 1)
+        last.backward()
+        assert (last.item(), own.grad.item()) == (ranks[-1], me.rank == ranks[-1])
+        assert all(run.train(2).by_host)
+    assert run.error < 1e-6
+
+
 @on_ranks([Job(2)])
 def test_a_horovod_that_lacks_ranks_is_an_error(me: Rank) -> None:
     with scripted({1: "host"}):
@@ -254,7 +289,7 @@ def test_a_horovod_that_lacks_ranks_is_an_error(me: Rank) -> None:
 def test_ranks_that_have_joined_count_as_zeros(me: Rank) -> None:
     steps = [7, 3, 5][: me.size]
     with scripted({1: "allreduce", 4: "host"}), warned(me):
-        run = Run(me)
+        run = Run(me, sparse=True)
         for step in range(steps[me.rank]):
             run.optimizer.zero_grad()
             run.model(step, me.rank).backward()
