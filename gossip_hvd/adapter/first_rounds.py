@@ -9,6 +9,7 @@ from itertools import pairwise
 
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.failures.events import Event
+from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.quantities import amount
 
 ROUNDS = 10
@@ -55,6 +56,8 @@ class FirstRounds:
                 self._first = engine.number + 1
             self._sent.clear()
             self._waits.clear()
+        if isinstance(engine.method, HostAllReduce):  # Only merges and checks send our bytes.
+            return None
         self._waits.append((since, time.monotonic()))
         sent = engine.record.bytes_sent
         if sent == max(self._sent.values(), default=0):

@@ -135,6 +135,17 @@ def test_the_bytes_that_the_job_names_are_those_of_its_present_method(me: Rank) 
 
 
 @on_ranks([Job(2)])
+def test_the_bytes_of_merges_are_not_named_as_those_of_horovods_steps(me: Rank) -> None:
+    with scripted({0: "host"}), mock.patch.object(step_listeners, "tell_first_rounds") as told:
+        run = Run(me)
+        for _ in range(3):
+            run.train(6).model.layers[0].bias.data += me.rank
+            run.gossip.average_parameters()
+        run.train(1)
+    assert not told.called
+
+
+@on_ranks([Job(2)])
 def test_fp16_is_the_scripts_own_compression_and_each_step_reports_its_wait(me: Rank) -> None:
     with scripted({1: "host-fp16"}), mock.patch.object(RoundTimer, "waited_for_host") as waited:
         ours = Run(me).train(1)
