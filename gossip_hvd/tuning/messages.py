@@ -118,9 +118,9 @@ def will_not_gossip(cause: str) -> str:
     return f"It will not gossip, since {cause}."
 
 
-def will_not_use_fewer_bits(cause: str) -> str:
+def avoids_coarse_quantization(cause: str) -> str:
     """Say why it leaves out some of the all-reduces."""
-    return f"It will not use fewer bits, since {cause}."
+    return f"It avoids coarse quantization, since {cause}."
 
 
 def needs_sparse(config: ExchangeConfig, steps: RecentSteps, nodes: int) -> bool:

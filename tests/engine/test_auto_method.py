@@ -131,7 +131,7 @@ def test_it_takes_more_bits_where_the_error_of_few_is_too_large():
     too_coarse = tuple(name for name in ALL_REDUCES if name not in ("allreduce", "accurate"))
     job.engines[0].tuner.take_finding(Finding(QUANTIZATION_ERROR, 9, "they are coarse", too_coarse))
     assert job.train(2 * ALARM).settle().method == RoundedAllReduce()
-    assert job.said[-1].endswith("It will not use fewer bits, since they are coarse.")
+    assert job.said[-1].endswith("It avoids coarse quantization, since they are coarse.")
 
 
 @pytest.mark.parametrize("cause", ["skew", "a faster link"])

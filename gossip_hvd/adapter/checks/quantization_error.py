@@ -107,8 +107,9 @@ class QuantizationError(Check):
         excesses = {name: samples.excess(*method.codecs) for name, method in left.items()}
         if found := [name for name in excesses if excesses[name] > LIMIT]:
             finest = min(found, key=excesses.__getitem__)
+            plain = "" if left[finest].is_normalized else " without normalization"
             reason = (
-                f"in {left[finest].bits_per_value:.2g} bits a value, the error of quantization is "
+                f"in {left[finest].bits_per_value:.2g} bits a value{plain}, the error is "
                 f"{excesses[finest]:.1f} times the noise of the batches"
             )
             self._report(found, reason)

@@ -80,7 +80,7 @@ class Announcer:
         """Return a sentence for each finding that has changed the choice, once."""
         causes = []
         if self.against_bits and review.evidence.ruled_out:
-            causes.append(messages.will_not_use_fewer_bits(self.against_bits))
+            causes.append(messages.avoids_coarse_quantization(self.against_bits))
             self.against_bits = ""
         if self.against_gossip and review.evidence.forbids_gossip and is_relevant:
             causes.append(messages.will_not_gossip(self.against_gossip))
