@@ -3,6 +3,9 @@
 No optimizer is known by the name of its class. A framework's own classes are what they are. Any
 other is rebuilt in the framework's sandbox, where it trains a small tensor, and is compared with
 the framework's own there.
+
+Two exceptions keep earlier programs and their checkpoints as they were. The sparse recipe has its
+tuned defaults by the name, and a class that cannot run in the sandbox is what its name says.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ class OptimizerFacts:
     """What is known of one optimizer.
 
     Attributes:
-        name: of its class, for messages only.
+        name: of its class.
         rule: the framework's own optimizer that takes the same steps, such as ``"Adam"``; empty if
             there is none, or if nothing in the job depends on it.
         has_history: whether it also keeps its momentum and second moment where that one does.
@@ -74,6 +77,8 @@ class OptimizerFacts:
         Raises:
             ConfigError: if the method does not work with it.
         """
+        if method.needs.shared:
+            return method.fitted(self.name).with_momentum(self.momentum)
         # A method of the user's may list a class of the user's.
         is_listed = self.name in method.optimizers and self.name not in HISTORIES
         unknown = f"this {self.name}"
@@ -99,6 +104,8 @@ def depends_on_rule(method: Method, options: EngineOptions) -> bool:
     """Return whether a job needs the ``rule``; no other job should notice further steps."""
     if options.drift_correction or (options.drift_correction is None and options.is_auto_method):
         return True
+    if method.needs.shared:
+        return False
     try:
         return method.fitted("SGD") != method.fitted("Adam")
     except ConfigError:
@@ -116,6 +123,8 @@ def matching_rules(name: str, own: Sandbox, stock: Mapping[str, Sandbox]) -> dic
     try:
         moves = _moves(own)
     except Exception as error:  # The class is the user's, and may need more than a small tensor.
+        if name in stock:
+            return {name: True}
         messages.warn(
             f"unknown rule: {name}",
             f"could not find out whether {name} steps as SGD or Adam does (on a small tensor it "

@@ -37,7 +37,7 @@ NOTHING_TO_CHOOSE = (
     "wire_dtype nor segments to choose."
 )
 BEGINS_WITH_ALL_REDUCE = (
-    "It averages gradients exactly, until it has measured that another way is faster."
+    "Until it has measured a faster way, it averages gradients exactly."
 )
 
 Timing = Literal["backward", "blocking", "delayed", "auto", "atc", "awc"]

@@ -51,7 +51,7 @@ def trained(me, kind, options, **arguments):
 def test_a_class_under_another_name_gives_the_same_bits(me: Rank) -> None:
     drift = {"method": "crossover", "timing": "delayed", "drift_correction": True}
     kinds = (optim.Adam, "AdaSGD", {}), (optim.SGD, "AdamW", {"momentum": 0.9})
-    for options in ({"recipe": "sparse"}, {"method": "gossipgrad"}, drift):
+    for options in ({"method": "gossipgrad"}, drift):
         for kind, name, arguments in kinds:
             _, wanted = trained(me, kind, options, **arguments)
             _, found = trained(me, renamed(kind, name), options, **arguments)
@@ -88,8 +88,15 @@ def test_an_optimizer_that_cannot_be_examined_is_named(me: Rank) -> None:
             assert len(self.param_groups[0]["params"]) == 4
             super().step()
 
+    drift = {"method": "crossover", "timing": "delayed", "drift_correction": True}
     with warned(me, "whether FusedAdam steps as SGD or Adam does"):
-        trained(me, FusedAdam, {"recipe": "sparse", "weight_copies": ()})
+        trained(me, FusedAdam, {**drift, "weight_copies": ()})
+
+    # What has worked by its name goes on as it did, such as an optimizer for GPUs only.
+    for name, options in ("FusedAdam", {"recipe": "sparse"}), ("Adam", {"method": "gossipgrad"}):
+        with warned(me):
+            _, found = trained(me, renamed(FusedAdam, name), {**options, "weight_copies": ()})
+        assert torch.equal(found, trained(me, optim.Adam, options)[1])
 
 
 @on_ranks([Job(2)])
