@@ -72,6 +72,7 @@ class SameBatchData:
     _logs: LoggedMeans | None
     _step: Step
     _own: OwnPass
+    _first_pass: OwnPass
 
     def __init__(self, trainer: Any, patches: Patches, kind: str, saved: Mapping[str, Any]) -> None:
         require_one_data_set(kind)
@@ -210,7 +211,6 @@ class SameBatchData:
             progress.increment_completed()
             return
         self._own = own
-        self._skipping.require_batch(self._step, own)
         self._is_training_on_part = True
         try:
             is_last = self._step.is_last and not self._slots
@@ -231,8 +231,10 @@ class SameBatchData:
         if self._logs is not None:
             self._logs.begin_step(step.part)
         # The trainer steps after its last pass, and programs look for the batch index 0.
-        *earlier, last = step.own
-        others = [None] * (step.passes - len(step.own))
+        own = self._skipping.passes_to_run(step)
+        self._first_pass = own[0]
+        *earlier, last = own
+        others = [None] * (step.passes - len(own))
         self._slots = deque([*earlier, *others, last])
 
     def _begin_epoch(self, fetcher: Any) -> None:
@@ -294,7 +296,7 @@ class SameBatchData:
         return StepShape(trainer.world_size, size, trainer.accumulate_grad_batches)
 
     def _zero_at_first_pass(self, make: Callable[..., Any], index: int, optimizer: Any) -> Any:
-        if self._is_training_on_part and self._own is self._step.own[0]:
+        if self._is_training_on_part and self._own is self._first_pass:
             index -= index % self._trainer.accumulate_grad_batches
         return make(index, optimizer)
 

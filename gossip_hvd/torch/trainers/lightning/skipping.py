@@ -37,18 +37,36 @@ class Skipping:
         self._is_automatic = module.automatic_optimization  # Otherwise None skips nothing.
         same_batch.may_skip = self._is_automatic and may_return_none(type(module), "training_step")
 
-    def require_batch(self, step: Step, own: OwnPass) -> None:
-        """Raise ConfigError if a batch of None would leave this machine out of a common step."""
-        if own.batch is not None or own.is_repeated or len(step.parts) == 1:
-            return
-        if pairs_passes(self._same_batch.division):  # All machines have None.
-            return
-        clears_or_steps = own is step.own[0] or own is step.own[-1]
-        if clears_or_steps or step.divides_rows:
+    def passes_to_run(self, step: Step) -> list[OwnPass]:
+        """Return this rank's passes, without the batches of None that other machines do not have.
+
+        Lightning neither clears the gradients nor steps for such a batch, so another pass must.
+
+        Raises:
+            ConfigError: if none is left for the step that the other machines make.
+        """
+        if len(step.parts) == 1 or pairs_passes(self._same_batch.division):
+            return step.own
+        kept = [own for own in step.own if own.batch is not None or own.is_repeated]
+        if not kept:
             raise ConfigError(
-                f"the training loader has yielded None to skip a batch, and with {NAME} the other "
-                "machines cannot follow that here. Let training_step return None instead."
+                "the training loader has yielded None for all of this machine's batches of a step, "
+                f"so with {NAME} it cannot make that step with the other machines. Let "
+                "training_step return None instead."
             )
+        skipped = {own.number for own in step.own} - {own.number for own in kept}
+        if skipped and step.divides_rows:
+            remedy = f"To avoid that, {whole_batches(ACCUMULATION, len(step.parts))}."
+            warn_of_partial_skip("the loader has yielded None for this machine's rows", remedy)
+        elif skipped & {0, step.passes - 1}:
+            messages.warn(
+                "loader skipped a batch",
+                "Warning: the training loader has yielded None for the first or last batch of a "
+                "step. The plain program then keeps the gradients of the step before, or drops "
+                f"the whole step; with {NAME}, the step is made with its other batches.",
+                once=True,
+            )
+        return kept
 
     def agree_on(self, output: Any, step: Step, own: OwnPass) -> Any:
         """Return what Lightning is to take for the result of ``training_step``."""
@@ -68,7 +86,11 @@ class Skipping:
                 )
             warn_of_partial_skip("training_step has returned None for this machine's rows", remedy)
         has_scaler = getattr(self._trainer.precision_plugin, "scaler", None) is not None
-        return self._zero_loss(step, own) if has_scaler and own is step.own[-1] else None
+        return (
+            self._zero_loss(step, own)
+            if has_scaler and own is self.passes_to_run(step)[-1]
+            else None
+        )
 
     def _zero_loss(self, step: Step, own: OwnPass) -> torch.Tensor:
         """With a loss scaler, Lightning makes no step after None, but the other machines do."""
