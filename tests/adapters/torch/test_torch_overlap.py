@@ -173,6 +173,22 @@ def test_data_that_reading_would_use_up_or_that_cannot_be_hashed_give_no_sample(
     assert next(consuming.source) == 0
 
 
+@pytest.mark.parametrize("reads_per_row", [1, 100])
+def test_a_data_set_that_counts_its_reads_stays_as_it_was(reads_per_row):
+    class Cursor(Opaque):
+        reads = 0
+
+        def __getitem__(self, index):
+            self.reads += 1
+            return index, self.reads // reads_per_row
+
+    cursor = Cursor(range(100))
+    for reads in range(2):
+        assert sample_rows(Reading(Subset(cursor, range(50)))) is None
+        assert cursor.reads == reads
+        cursor[0]
+
+
 @pytest.mark.extended
 @pytest.mark.slow
 def test_slow_tables_of_hugging_face_are_sampled_by_their_indices_or_names():

@@ -129,11 +129,9 @@ def _read_sample(part_of_time: float, dataset: Any) -> RowSample:
             seed_generators()
             return _hash(dataset[position])
 
-        first = hash_row(int(positions[0]))
+        _require_repeatable(dataset, partial(hash_row, int(positions[0])))
         for position in positions.tolist():
             hashes.append(hash_row(position))
-            if hashes[0] != first:
-                raise ValueError("a row has other values each time that it is read")
             limit = SECONDS if len(hashes) >= ENOUGH_ROWS else SECONDS_IF_SLOW
             if monotonic() - began > limit * part_of_time:
                 break
@@ -142,6 +140,38 @@ def _read_sample(part_of_time: float, dataset: Any) -> RowSample:
     rows["key"] = keys[: len(rows)] % np.uint64(251)
     rows["position"] = positions[: len(rows)] % 251
     return RowSample(length, base64.b64encode(rows.tobytes()).decode())
+
+
+def _require_repeatable(dataset: Any, hash_row: Callable[[], int]) -> None:
+    """Read one row twice; raise ValueError if it changes, or if the data set counts its reads.
+
+    Such a counter or cursor is set back. A cache changes only at the first read, and stays.
+    """
+    before = _numbers_in(dataset)
+    first = hash_row()
+    between = _numbers_in(dataset)
+    second = hash_row()
+    after = _numbers_in(dataset)
+    counters = [key for key in between.keys() & after.keys() if between[key] != after[key]]
+    for part in _parts_of(dataset):
+        for owner, name in counters:
+            if owner == id(part) and (owner, name) in before:
+                vars(part)[name] = before[owner, name]
+            elif owner == id(part) and hasattr(type(part), name):  # It began with its class's.
+                del vars(part)[name]
+    if counters or first != second:
+        raise ValueError("reading a row changes the data set")
+
+
+def _numbers_in(dataset: Any) -> dict[tuple[int, str], float]:
+    """Return the numeric attributes of a data set and its parts, by their owner's id and name."""
+    return {
+        (id(part), name): value
+        for part in _parts_of(dataset)
+        if not isinstance(part, type | ModuleType)
+        for name, value in getattr(part, "__dict__", {}).items()
+        if isinstance(value, int | float) and value == value  # NaN would seem to change.
+    }
 
 
 @contextmanager
