@@ -29,12 +29,26 @@ ATTACH_NAMES = {
 """
 
 _attached = False
+_has_options_of_run = False
 
 
 def advise_for_attach(attached: bool) -> None:
     """Say whether the script uses ``gossip_hvd.torch.ddp``; messages follow the latest call."""
     global _attached
     _attached = attached
+
+
+def advise_for_run(has_its_options: bool) -> None:
+    """Say whether the options of ``attach`` are those of the command ``gossip_hvd run``."""
+    global _has_options_of_run
+    _has_options_of_run = has_its_options
+
+
+def how_to_choose_auto() -> str:
+    """The advice to use ``method="auto"``, for the place where the user chooses the method."""
+    if _attached and _has_options_of_run:
+        return "Choose the method by gossip_hvd run --method auto"
+    return f'Pass method="auto" to {name_of("DistributedOptimizer")}'
 
 
 def name_of(operation: str) -> str:

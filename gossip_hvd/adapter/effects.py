@@ -172,6 +172,8 @@ def of_horovod(
     halved = given.compression == "fp16" and GRADIENTS in needs.averages
     quantized = options.wire_dtype is not None if needs.gossiped else needs.quantized
     reached = (halved and not needs.gossiped) or (quantized and (siblings or halved))
+    if options.is_auto_method and given.compression == "fp16":  # It halves the exact all-reduce.
+        reached = True
     if given.compression != "none" and not reached:
         what = "the gossip rounds" if halved else "what is sent between nodes"
         advice = _width_of_means(method)

@@ -147,6 +147,22 @@ def case_random_rows_are_compared_and_stay_as_they_were():
     assert checked[0].said("weights") == unchecked[0].said("weights")
 
 
+def case_advice_names_the_option_of_run():
+    class WithTable(Module):
+        def __init__(self):
+            super().__init__()
+            self.table = torch.nn.Embedding(1000, 4)
+
+        def training_step(self, batch, index):
+            return super().training_step(batch, index) + self.table(batch["row"]).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters())
+
+    job = under_run(lambda _: fit(DataLoader(ROWS, 8), kind=WithTable))
+    assert "gossip_hvd run --method auto, or train the table" in job[0].text, job[0].text
+
+
 def with_nan(*rows):
     data = [one | {"x": one["x"] * torch.nan} if one["row"] in rows else one for one in ROWS[:80]]
     return DataLoader(data, 8)
@@ -179,7 +195,14 @@ def case_a_skip_with_a_loss_scaler_or_by_the_loader_is_as_in_the_plain_program()
     def by_loader(machine, options):
         fit(DataLoader(ROWS[:80], 8, collate_fn=collate), options)
 
-    for program in (scaled, by_loader):
+    def among_whole_batches(machine, options):
+        def without_two(rows):  # Each machine takes two batches of a step, and loses one of them.
+            return None if rows[0]["row"] in (40, 48) else default_collate(rows)
+
+        loader = DataLoader(ROWS[:96], 8, collate_fn=without_two)
+        fit(loader, options, accumulate_grad_batches=4)
+
+    for program in (scaled, by_loader, among_whole_batches):
         require_same_weights(*plain_and_job(program))
 
 

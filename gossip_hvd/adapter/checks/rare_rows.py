@@ -18,7 +18,7 @@ from gossip_hvd.adapter.checks.check import Check
 from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.sampling.sampler import Values
 from gossip_hvd.adapter.sampling.samples import RAREST, Sample, TableGradient
-from gossip_hvd.advice import either, name_of
+from gossip_hvd.advice import either, how_to_choose_auto
 from gossip_hvd.tuning.findings import RARE_ROWS, Finding
 
 STEPS = 8
@@ -108,8 +108,7 @@ class RareRows(Check):
             f"With {optimizer.name} and method {self.method.name!r} such rare rows {learn} more "
             "slowly than with Horovod: an optimizer that normalizes gradients moves a row by one "
             "step on the node that has used it, and mixing divides this step by the number of "
-            "nodes. Pass "
-            f'method="auto" to {name_of("DistributedOptimizer")}, or train the table with SGD.'
+            f"nodes. {how_to_choose_auto()}, or train the table with SGD."
         )
 
     def _traffic(self) -> str:

@@ -16,6 +16,7 @@ from gossip_hvd import messages
 from gossip_hvd.adapter.options import choose, for_same_batch, recipe_from_environment, specified
 from gossip_hvd.adapter.registry import collect_dropped_models, everywhere, running
 from gossip_hvd.adapter.step_listeners import StartCheck
+from gossip_hvd.advice import advise_for_run
 from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.batches.speeds import is_under_run, wants_same_batch
 from gossip_hvd.buffer.blocks import BLOCKS, Segments
@@ -89,7 +90,9 @@ def attach(
     """
     init(node_size=node_size, sites=sites, on_node_loss=on_node_loss)
     current = session.current()
-    _warn_of_unused_options({"method": method, "segments": segments, **options})
+    chosen = {"method": method, "segments": segments, **options}
+    _warn_of_unused_options(chosen)
+    advise_for_run(bool(current_task()) and not _overruled("options", given))
     sample_weight_of(current).wants_same_batch = wants_same_batch(same_batch)
     keep_compiler_out()
     require_plain(optimizer)
@@ -159,16 +162,22 @@ def attach(
     return gossip
 
 
+def _overruled(kind: str, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the ``"options"`` or ``"typed options"`` of ``run`` that ``attach`` has not got."""
+    of_run = current_task().get(kind, {})
+    names = of_run.keys() - {"node_size", "sites", "on_node_loss", "backward_passes_per_step"}
+    names.discard("same_batch")
+    return {name: of_run[name] for name in sorted(names) if given.get(name) != of_run[name]}
+
+
 def _warn_of_unused_options(given: Mapping[str, Any]) -> None:
     """Under ``run``, name the options of its command line that the script's own call overrules."""
-    typed = current_task().get("typed options", {})
-    names = typed.keys() - {"node_size", "sites", "on_node_loss", "backward_passes_per_step"}
-    names.discard("same_batch")
-    if unused := sorted(name for name in names if given.get(name) != typed[name]):
+    if unused := _overruled("typed options", given):
         messages.warn(
             "unused options",
-            f"run was given {', '.join(f'{name}={typed[name]}' for name in unused)}, which has no "
-            "effect, because the script calls attach with options of its own. Change them there.",
+            f"run was given {', '.join(f'{name}={unused[name]}' for name in unused)}, which has "
+            "no effect, because the script calls attach with options of its own. Change them "
+            "there.",
             where="rank_0",
         )
 

@@ -153,7 +153,7 @@ def test_fp16_is_the_scripts_own_compression_and_each_step_reports_its_wait(me: 
         start = ours.weights
         ours.train(3)
     assert [call.args[0] >= 0 for call in waited.call_args_list] == [True] * 3
-    with scripted({1: "host"}):
+    with scripted({1: "host"}), warned(me):
         own = Run(me, compression=hvd.Compression.fp16).train(1)
         torch.nn.utils.vector_to_parameters(start.clone(), own.model.parameters())
         own.train(3)
