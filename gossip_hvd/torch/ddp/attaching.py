@@ -90,9 +90,9 @@ def attach(
     """
     init(node_size=node_size, sites=sites, on_node_loss=on_node_loss)
     current = session.current()
-    chosen = {"method": method, "segments": segments, **options}
-    _warn_of_unused_options(chosen)
-    advise_for_run(bool(current_task()) and not _overruled("options", given))
+    arguments = {"method": method, "segments": segments, **options}
+    _warn_of_unused_options(arguments)
+    advise_for_run(bool(current_task()) and not _overruled("options", arguments))
     sample_weight_of(current).wants_same_batch = wants_same_batch(same_batch)
     keep_compiler_out()
     require_plain(optimizer)
