@@ -7,6 +7,8 @@ of steps under ``recipe="auto"`` is paired with one of Horovod.
 from __future__ import annotations
 
 import json
+import math
+import sys
 from collections.abc import Iterable
 from statistics import fmean
 from typing import Any
@@ -33,6 +35,9 @@ from tools.tables import Tables, markdown
 
 REPEATS, STEM = 3, "real-size"
 
+RUN = 1000
+"""The steps of the run with which the cost of trials is compared."""
+
 ALL_REDUCE_STEM, DRIFT_STEM = f"{STEM}-all-reduce", f"{STEM}-drift"
 
 Measured = dict[str, Any]
@@ -42,7 +47,7 @@ Measured = dict[str, Any]
 def measure(name: str, repeats: int = REPEATS, width: int = 64) -> Measured:
     """Run the row of that name."""
     row = EVERY_ROW[name]
-    rate = f"{round(1000 * row.gigabits / row.slowed)}mbit"
+    rate = f"{round(1000 * row.gigabits / row.slowed)}mbit" if row.gigabits < math.inf else None
     bench = Bench(row.hosts, row.ranks, rate, compute=SLEEP * row.slowed, steps=row.steps)
     words = "--row", name, "--repeats", f"{repeats}", "--width", f"{width}", "--entrants"
     # Those settings of Open MPI help Horovod on slow links only.
@@ -93,21 +98,36 @@ def table(rows: Iterable[Measured], figure: str = "step") -> str:
     return markdown(["ms a step", *entrants, f"speed-up of {AUTO}"], lines)
 
 
+def trials_cost(row: Measured) -> float:
+    """Return the part of a run of ``RUN`` steps that the steps before the last choice have lost."""
+    blocks = row[AUTO_METHOD]
+    step, start = fmean(block["step"] for block in blocks), blocks[0]
+    lost: float = start["first_seconds"] - start["first_steps"] * step
+    return max(0.0, lost) / (RUN * step)
+
+
 def all_reduce_table(rows: Iterable[Measured], figure: str = "step") -> str:
-    """Return the same for all-reduces; a row's first one is compared with Horovod's best."""
-    entrants, lines = (ALONE, HOROVOD_32, HOROVOD, *ALL_REDUCE, AUTO_METHOD), []
+    """Return the milliseconds of each all-reduce, and the speed of ``method="auto"`` over them."""
+    entrants, times, speeds = (ALONE, HOROVOD_32, HOROVOD, *ALL_REDUCE, AUTO_METHOD), [], []
     for row in rows:
-        job = EVERY_ROW[row["row"]]
+        title = EVERY_ROW[row["row"]].title
         seconds = {name: [block[figure] for block in row.get(name, ())] for name in entrants}
-        cells = [ms(blocks) if blocks else "" for blocks in seconds.values()]
-        own = job.entrants[0]
-        ratios = spread(speed_ups_over_best(row, own, figure), 2)
-        chosen = spread(speed_ups_over_best(row, AUTO_METHOD, figure), 2)
-        busy = job.slowed * fmean(block["cpu"] / block["step"] for block in row[own])
-        speed_ups = f"{own}: **{ratios}**", f"{100 * busy:.0f}", f"**{chosen}**"
-        lines.append([job.title, *cells, *speed_ups])
-    last = "speed-up over Horovod's best", "cores, %", f"speed-up of {AUTO_METHOD}"
-    return markdown(["ms a step", *entrants, *last], lines)
+        times.append([title, *(ms(blocks) if blocks else "" for blocks in seconds.values())])
+        own = seconds[AUTO_METHOD]
+        ours = min((seconds[name] for name in ALL_REDUCE if seconds[name]), key=fmean)
+        speeds.append(
+            [
+                title,
+                row[AUTO_METHOD][-1]["choice"],
+                ratio(seconds[HOROVOD_32], own) if seconds[HOROVOD_32] else "",
+                f"**{spread(speed_ups_over_best(row, AUTO_METHOD, figure), 2)}**",
+                ratio(ours, own),
+                f"{100 * trials_cost(row):.1f}",
+            ]
+        )
+    rivals = "the unchanged script", "the host library's best", "our best all-reduce"
+    head = [f"speed of {AUTO_METHOD}", "it keeps", *(f"over {one}" for one in rivals), "trials, %"]
+    return f"{markdown(['ms a step', *entrants], times)}\n{markdown(head, speeds)}"
 
 
 def drift_table(rows: Iterable[Measured], figure: str = "step") -> str:
@@ -128,7 +148,10 @@ FURTHER_TABLES = {ALL_REDUCE_STEM: all_reduce_table, DRIFT_STEM: drift_table}
 def run_further(stem: str, *, save: bool, names: Iterable[str], repeats: int, width: int) -> str:
     """As ``run``, for the rows of one of ``FURTHER_TABLES``."""
     file, text_of = ResultFile("real_size", stem), FURTHER_TABLES[stem]
-    rows = [measure(name, repeats, width) for name in names]
+    rows = []
+    for name in names:
+        rows.append(measure(name, repeats, width))
+        print(json.dumps(rows[-1]), file=sys.stderr, flush=True)  # The whole takes half an hour.
     if save:
         file.write({"rows": rows})
     return f"{text_of(rows)}\nIn processor time:\n{text_of(rows, 'cpu')}"

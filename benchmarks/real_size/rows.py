@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any, NamedTuple
 
 from gossip_hvd.methods.drift_correction import FIRST_ROUNDS, period_of
@@ -34,10 +35,10 @@ OURS = GOSSIP | ALL_REDUCE | CHOOSING | PLAIN | CORRECTED
 INSIDE_THE_NODE = {"method": "none"}
 """Those of ``ALONE`` on nodes of several ranks, whose gradients Horovod still averages."""
 
-WARM_UP = {ALONE: 1, HOROVOD: 1, HOROVOD_32: 1, AUTO: 18, INT4: 4, DELAYED: 4}
-WARM_UP |= dict.fromkeys(ALL_REDUCE, 8) | dict.fromkeys(PLAIN | CORRECTED, 4) | {AUTO_METHOD: 18}
+WARM_UP = {ALONE: 1, HOROVOD: 1, HOROVOD_32: 1, AUTO: 8, INT4: 4, DELAYED: 4}
+WARM_UP |= dict.fromkeys(ALL_REDUCE, 8) | dict.fromkeys(PLAIN | CORRECTED, 4) | {AUTO_METHOD: 8}
 """Steps before the first block. A job first learns its link and how far apart its nodes are, and
-checks the script in most of its first eight steps."""
+checks the script in most of its first eight steps. ``"auto"`` also completes its trials first."""
 
 SLEEP = 0.18
 """Seconds of forward and backward, as on a GPU with a batch of 64 images."""
@@ -49,12 +50,13 @@ class Row(NamedTuple):
     Attributes:
         title: in the table.
         hosts: how many.
-        gigabits: of each host's link.
+        gigabits: of each host's link; infinite if it has no limit.
         ranks: on each host.
         entrants: of gossip_hvd.
         steps: that are timed in each block.
         optimizer: ``"SGD"``, with momentum, or ``"AdamW"``.
         keras: whether it trains by ``fit``, and not under PyTorch.
+        ddp: whether it is a DDP script, and DDP stands in Horovod's place.
         horovods: the entrants of the other job, which is Horovod's except in ``DRIFT_ROWS``.
         alone: whether the program is also timed without an exchange.
         warm_up: the fewest steps before the first block.
@@ -68,6 +70,7 @@ class Row(NamedTuple):
     steps: int = 4
     optimizer: str = "SGD"
     keras: bool = False
+    ddp: bool = False
     horovods: tuple[str, ...] = (HOROVOD,)
     alone: bool = True
     warm_up: int = 0
@@ -88,21 +91,28 @@ ROWS = {
 }
 
 
-def _all_reduce(name: str, gigabits: float) -> Row:
-    """Return the job of a row of gossip, with the all-reduces that suit this link."""
-    row, is_fast = ROWS[name], gigabits > 1
+def _all_reduce(row: Row, gigabits: float) -> Row:
+    """Return this job with the all-reduces that suit this link."""
+    is_fast, link = gigabits > 1, f"{gigabits} Gbit/s" if gigabits < math.inf else "no limit"
     return row._replace(
-        title=row.title.replace("1 Gbit/s", f"{gigabits} Gbit/s"),
+        title=row.title.replace("1 Gbit/s", link),
         gigabits=gigabits,
-        entrants=(EXACT, BITS_8, AUTO_METHOD) if is_fast else (BITS_4, AUTO_METHOD),
-        horovods=(HOROVOD, HOROVOD_32) if is_fast else (HOROVOD,),
+        entrants=(AUTO_METHOD, BITS_8, EXACT) if is_fast else (AUTO_METHOD, BITS_4),
+        horovods=(HOROVOD_32, HOROVOD) if is_fast else (HOROVOD,),
+        alone=gigabits == 1,
     )
 
 
+_JOBS = {"two": ROWS["gigabit"], **{name: ROWS[name] for name in ("eight", "pairs", "keras")}}
+
 ALL_REDUCE_ROWS = {
-    f"{job}-{gigabits}": _all_reduce(name, gigabits)
-    for job, name in (("two", "gigabit"), *((one, one) for one in ("eight", "pairs", "keras")))
-    for gigabits in (1, 10)
+    **{
+        f"{name}-{gigabits}": _all_reduce(row, gigabits)
+        for name, row in _JOBS.items()
+        for gigabits in (1, 10, math.inf)
+    },
+    "adamw-1": _all_reduce(ROWS["adamw"], 1),
+    "ddp-10": _all_reduce(Row("DDP, 2 hosts, 1 Gbit/s", 2, 1, ddp=True), 10),
 }
 
 

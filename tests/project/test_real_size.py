@@ -9,6 +9,7 @@ from benchmarks.real_size.rows import (
     ALONE,
     AUTO,
     AUTO_METHOD,
+    BITS_8,
     DELAYED,
     DRIFT,
     EXACT,
@@ -55,11 +56,11 @@ def test_drift_correction_is_paired_with_the_same_job_without_it(monkeypatch):
     assert "**1.25 ±0.25**" in comparison.drift_table([comparison.measure("drift-int4")])
 
 
-def test_an_all_reduce_is_compared_with_the_faster_horovod():
-    times = {HOROVOD: 0.5, HOROVOD_32: 0.3, EXACT: 0.4, AUTO_METHOD: 0.2}
-    row = {name: [{"step": seconds, "cpu": 0.3}] * 2 for name, seconds in times.items()}
-    last = comparison.all_reduce_table([{"row": "keras-10", **row}]).splitlines()[-1]
-    assert last.startswith("| Keras, 2 hosts, 10 Gbit/s |")
-    assert f"{EXACT}: **0.75" in last
-    # Each of two ranks has used a core for 0.3 of 0.4 s.
-    assert last.endswith("| 75 | **1.50 ±0.00** |")
+def test_auto_is_compared_with_the_script_the_faster_horovod_and_our_best_all_reduce():
+    times = {HOROVOD: 0.3, HOROVOD_32: 0.5, EXACT: 0.4, BITS_8: 0.1, AUTO_METHOD: 0.2}
+    start = {"choice": "gossip", "first_steps": 10, "first_seconds": 5.0}
+    row = {name: [{"step": seconds, **start}] * 2 for name, seconds in times.items()}
+    last = comparison.all_reduce_table([{"row": "keras-inf", **row}]).splitlines()[-1]
+    assert last.startswith("| Keras, 2 hosts, no limit | gossip |")
+    # The first steps have lost 3 s, and 1,000 steps take 200.
+    assert last.endswith("| 2.50 ±0.00 | **1.50 ±0.00** | 0.50 ±0.00 | 1.5 |")
