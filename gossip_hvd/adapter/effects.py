@@ -172,9 +172,8 @@ def of_horovod(
     halved = given.compression == "fp16" and GRADIENTS in needs.averages
     quantized = options.wire_dtype is not None if needs.gossiped else needs.quantized
     reached = (halved and not needs.gossiped) or (quantized and (siblings or halved))
-    if options.is_auto_method and given.compression == "fp16":  # It halves the exact all-reduce.
-        reached = True
-    if given.compression != "none" and not reached:
+    # With method="auto" they all apply to Horovod's own all-reduce, which is its first candidate.
+    if given.compression != "none" and not (reached or options.is_auto_method):
         what = "the gossip rounds" if halved else "what is sent between nodes"
         advice = _width_of_means(method)
         if needs.gossiped:
@@ -188,7 +187,7 @@ def of_horovod(
             "gradient is Horovod's divided by the number of nodes. For Horovod's step size, "
             "multiply the loss by that number."
         )
-    if siblings:
+    if siblings or options.is_auto_method:
         return
     if given.predivide != 1.0:
         yield f"gradient_predivide_factor has no effect: {alone}."

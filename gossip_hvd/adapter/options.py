@@ -36,9 +36,7 @@ NOTHING_TO_CHOOSE = (
     "recipe='auto' has no effect: this method and the options beside it leave neither timing nor "
     "wire_dtype nor segments to choose."
 )
-BEGINS_WITH_ALL_REDUCE = (
-    "Until it has measured a faster way, it averages gradients exactly."
-)
+BEGINS_WITH_ALL_REDUCE = "Until it has measured a faster way, it averages gradients exactly."
 
 Timing = Literal["backward", "blocking", "delayed", "auto", "atc", "awc"]
 RecipeName = Literal["auto", "accurate", "decentralized", "sparse"]

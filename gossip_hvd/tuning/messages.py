@@ -77,29 +77,32 @@ def describe_all_reduce(method: Method) -> str:
     """Return one of our all-reduces in words."""
     options = method.options()
     if options.get("levels"):
-        return "the all-reduce in five levels"
+        return "the all-reduce in five levels (under 3 bits)"
     normalized = "normalized " if options.get("normalize") else ""
     bits = options.get("bits")
     return f"the {normalized}{bits}-bit all-reduce" if bits else "the exact all-reduce"
 
 
-def announcement(choice: MeasuredChoice, typed: str, *, begins_gossip: bool) -> str:
+def announcement(choice: MeasuredChoice, before: MeasuredChoice | None, typed: str) -> str:
     """Say what the job does after its trials, and what it has measured.
 
     Args:
         choice: their result.
+        before: the result that it has announced last, if any.
         typed: the option that has asked for them.
-        begins_gossip: whether the nodes' weights have been equal so far.
     """
     step = f"A step takes {in_words(choice.step)}"
-    if choice.exchange == choice.baseline:
+    is_baseline = choice.exchange == choice.baseline
+    if is_baseline and (before is None or before.exchange == choice.exchange):
         tried = "nothing that it has tried was faster" if choice.trial_seconds else ""
         reason = tried or "nothing else promises to be clearly faster"
         return f"{typed} keeps {choice.exchange}, since {reason}. {step}."
-    differ = ", so the nodes' weights now differ" if begins_gossip else ""
-    if choice.baseline_step is not None:
+    weights, has_gossiped = "", before is not None and before.gossips
+    if typed == METHOD_AUTO and choice.gossips != has_gossiped:
+        weights = f", so the nodes' weights {'now differ' if choice.gossips else 'are equal again'}"
+    if choice.baseline_step is not None and not is_baseline:
         step += f", and {in_words(choice.baseline_step)} with {choice.baseline}"
-    line = f"{typed} uses {choice.exchange} from step {choice.since + 1} on{differ}. {step}."
+    line = f"{typed} uses {choice.exchange} from step {choice.since + 1} on{weights}. {step}."
     if not choice.arguments:
         return line
     return f"{line} For a run without trials, pass {choice.arguments} in place of {typed}."

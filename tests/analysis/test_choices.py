@@ -170,7 +170,7 @@ def test_plan_recommends_the_row_of_the_situation(
         (0.6, "Horovod's all-reduce in fp16", "in fp16"),
         (1.4, "the 7-bit all-reduce", "in 7 bits"),
         (2.7, "the 4-bit all-reduce", "in 7 or 4 bits"),
-        (3.4, "the all-reduce in five levels", "the all-reduce in five levels"),
+        (3.4, "the all-reduce in five levels (under 3 bits)", "the all-reduce in five levels"),
         (8.0, "gossip in 4 bits with a delay", "gossip in 4 bits, and a delay"),
     ],
 )
@@ -206,9 +206,9 @@ def test_plan_names_what_a_job_keeps_whose_steps_are_as_predicted(nodes: int, tr
     [
         (4, 0.1, False, "method='auto'", "should choose Horovod's all-reduce, with a step of"),
         (4, 3.0, False, "method='auto'", "should choose the 4-bit all-reduce, with"),
-        (64, 4.0, False, "method='auto'", "should choose the all-reduce in five levels, with"),
+        (64, 4.0, False, "method='auto'", "should choose the all-reduce in five levels ("),
         (4, 8.0, False, "recipe='sparse'", "with a delay, if your script and data allow it"),
-        (4, 50.0, False, "recipe='sparse'", "should choose the all-reduce in five levels, with"),
+        (4, 50.0, False, "recipe='sparse'", "should choose the all-reduce in five levels ("),
         (4, 3.0, True, "recipe='accurate', bits=4", ""),
     ],
 )

@@ -97,6 +97,13 @@ def test_with_skew_it_never_gossips_and_says_so_once():
     assert line.endswith("will not gossip, since the nodes' data differ.")
 
 
+def test_it_says_when_the_weights_are_equal_again():
+    job = job_with(SLOW, SHUFFLED).settle()
+    job.engines[0].tuner.take_finding(SKEW)
+    assert "the nodes' weights now differ" in job.said[0]
+    assert "the nodes' weights are equal again" in until_all_reduce(job).settle().said[-1]
+
+
 def test_a_finding_that_changes_nothing_is_not_mentioned():
     (line,) = job_with(0.001, SKEW, compute=1.0, cluster=2).train(4 * TRIAL).said
     assert "gossip" not in line

@@ -66,11 +66,10 @@ class Announcer:
             trial_seconds=state.lost,
         )
         has_gossiped = before is not None and before.gossips
-        causes = self._causes(review, is_relevant=state.wants_gossip or has_gossiped)
+        is_gossip_relevant = state.wants_gossip or has_gossiped
+        causes = [] if choice.gossips else self._causes(review, is_relevant=is_gossip_relevant)
         if causes or before is None or before.exchange != choice.exchange:
-            begins = review.job.chooses_method and choice.gossips and not has_gossiped
-            line = messages.announcement(choice, self._typed, begins_gossip=begins)
-            self._say(" ".join([line, *causes]))
+            self._say(" ".join([messages.announcement(choice, before, self._typed), *causes]))
         is_too_slow = messages.needs_sparse(kept, state.timings[kept], review.job.nodes)
         if is_too_slow and not self._has_named_sparse:
             self._has_named_sparse = True
