@@ -16,6 +16,9 @@ from gossip_hvd.quantities import amount, counted, figure, in_words
 from gossip_hvd.tuning.choices import NODE_LOSS, Choice
 from gossip_hvd.tuning.rule import TOLERANCE
 
+WITHOUT_FLAG = "segments", "normalize", "levels"
+"""The arguments that ``run`` takes only by ``--option``."""
+
 LABEL, WIDTH = 10, 100
 """Characters of a paragraph's label, and of a whole line at most."""
 
@@ -240,10 +243,11 @@ def flags_of(row: Choice) -> list[str]:
     arguments = dict(row.arguments)
     if "recipe" not in arguments:
         arguments = {"method": row.method.name} | arguments
-    segments = [f"--option segments={arguments.pop('segments')}"] if row.segments else []
     return [
-        *(f"--{name.replace('_', '-')} {value}" for name, value in arguments.items()),
-        *segments,
+        f"--option {name}={value}"
+        if name in WITHOUT_FLAG
+        else f"--{name.replace('_', '-')} {value}"
+        for name, value in sorted(arguments.items(), key=lambda item: item[0] in WITHOUT_FLAG)
     ]
 
 

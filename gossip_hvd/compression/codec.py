@@ -169,11 +169,16 @@ class BlockCodec(Codec):
     @property
     @abstractmethod
     def loops(self) -> ctypes.CDLL | None:
-        """The library with ``gossip_encode_range`` and ``gossip_decode_range``, or None.
+        """The library with the ``range_loops``; None without a C compiler or blocks of 16."""
+
+    @property
+    def range_loops(self) -> tuple[str, str]:
+        """The names of the C functions that encode and decode a part of a message.
 
         They take n values of a message of ``size``, from the index ``at`` on, which is a multiple
-        of 768. They need a C compiler, and blocks of 16 values.
+        of 768.
         """
+        return "gossip_encode_range", "gossip_decode_range"
 
 
 class FusedCodec(Codec):

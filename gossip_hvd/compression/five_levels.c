@@ -139,9 +139,9 @@ FAST static void decode_batch(const uint8_t *restrict in, float *restrict x) {
 
 INLINE size_t bytes_of(long size) { return (size_t)(size / BLOCK + (size + 47) / 48 * WIDTH); }
 
-/* See `BlockCodec.loops`. */
-void gossip_encode_range(const float *x, long n, uint8_t *message, long size, long at, int bits,
-                         uint32_t first) {
+/* See `BlockCodec.range_loops`. */
+void gossip_encode_levels(const float *x, long n, uint8_t *message, long size, long at, int bits,
+                          uint32_t first) {
     (void)size, (void)bits, (void)first;
     for (; n >= BATCH; n -= BATCH, x += BATCH, at += BATCH) encode_batch(x, message + bytes_of(at));
     if (!n) return;
@@ -152,7 +152,7 @@ void gossip_encode_range(const float *x, long n, uint8_t *message, long size, lo
     memcpy(message + bytes_of(at), records, bytes_of(n));
 }
 
-void gossip_decode_range(float *x, long n, const uint8_t *message, long size, long at, int bits) {
+void gossip_decode_levels(float *x, long n, const uint8_t *message, long size, long at, int bits) {
     (void)size, (void)bits;
     for (; n >= BATCH; n -= BATCH, x += BATCH, at += BATCH) decode_batch(message + bytes_of(at), x);
     if (!n) return;

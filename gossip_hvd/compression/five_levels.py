@@ -73,6 +73,11 @@ class FiveLevels(BlockCodec):
         """Bytes of a record's integers."""
         return 7 * self.block // 8
 
+    @property
+    def range_loops(self) -> tuple[str, str]:
+        """See ``BlockCodec``."""
+        return "gossip_encode_levels", "gossip_decode_levels"
+
     def nbytes(self, size: int) -> int:
         """Bytes of a message of ``size`` values, which are whole blocks."""
         blocks = size // self.block
@@ -100,7 +105,7 @@ class FiveLevels(BlockCodec):
             return
         size, start = ctypes.c_long(x.size), ctypes.c_long(0)
         source = ctypes.c_void_p(x.ctypes.data)
-        loops.gossip_encode_range(source, size, pointer(out), size, start, 0, 0)
+        loops.gossip_encode_levels(source, size, pointer(out), size, start, 0, 0)
 
     def decode(self, message: Bytes, side: Side) -> Array:
         """The values of a message, in float32."""
@@ -108,7 +113,7 @@ class FiveLevels(BlockCodec):
             return self._read(message)
         x = np.empty(self.size_of(message), np.float32) if side.out is None else side.out
         size, start = ctypes.c_long(x.size), ctypes.c_long(0)
-        loops.gossip_decode_range(pointer(x), size, pointer(message), size, start, 0)
+        loops.gossip_decode_levels(pointer(x), size, pointer(message), size, start, 0)
         return x
 
     def _written(self, values: Array) -> Bytes:

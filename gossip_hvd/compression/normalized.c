@@ -5,7 +5,7 @@
 
 #define BLOCK 16
 #define BLOCKS 48
-#define BATCH (BLOCKS * BLOCK) /* see `BlockCodec.loops` */
+#define BATCH (BLOCKS * BLOCK) /* see `BlockCodec.range_loops` */
 #define AHEAD (2 * BATCH)      /* values by which loads from memory are started early */
 
 #define OCTAVE (1 << 7)

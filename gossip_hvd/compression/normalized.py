@@ -164,7 +164,8 @@ class Normalized(FusedCodec):
     @cached_property
     def _inner_loops(self) -> tuple[object, ...]:
         loops = cast(ctypes.CDLL, self.inner.loops)
-        return loops.gossip_encode_range, loops.gossip_decode_range, self.bits
+        encode, decode = self.inner.range_loops
+        return loops[encode], loops[decode], self.bits
 
     def _arguments(self, message: Bytes, side: Side) -> tuple[object, ...]:
         size = self._size(message)

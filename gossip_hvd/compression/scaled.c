@@ -254,7 +254,7 @@ void gossip_unscale(float *x, const uint8_t *message, long size, int block, int 
     decode(x, size, from, behind(from, size).integers);
 }
 
-/* See `BlockCodec.loops`. */
+/* See `BlockCodec.range_loops`. */
 void gossip_encode_range(const float *x, long n, uint8_t *message, long size, long at, int bits,
                          uint32_t first) {
     encode(x, n, behind(start_of(message, size, BLOCK, bits), at), first + (uint32_t)at);

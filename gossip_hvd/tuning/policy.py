@@ -256,7 +256,7 @@ def _end_trial(state: PolicyState, review: Review, estimates: Estimates) -> Poli
 def _has_won(tried: ExchangeConfig, state: PolicyState, estimates: Estimates) -> bool:
     """Of two candidates whose costs cannot be told apart, the more exact one wins."""
     kept = state.kept
-    noise = math.hypot(state.timings[tried].error, state.timings[kept].error)
+    noise = math.hypot(state.timings[tried].error, state.timings[kept].error) / 2
     if state.prefers(tried, kept):
         return estimates.cost(tried) <= MARGIN * estimates.cost(kept) + noise
     return MARGIN * estimates.cost(tried) + noise < estimates.cost(kept)

@@ -16,6 +16,7 @@ import pytest
 from rows import ROWS, simulation
 
 from gossip_hvd.adapter.first_meeting import FirstMeeting
+from gossip_hvd.adapter.host_reduction import HostReduction
 from gossip_hvd.adapter.model import Callbacks, Model
 from gossip_hvd.adapter.round_driver import RoundDriver
 from gossip_hvd.adapter.step_listeners import StepListeners
@@ -84,7 +85,7 @@ class Program(Model):
         self._built, self.method, self._others, self._log = engine, engine.method, others, log
         self._record, self.skipped = engine.ctx.record, 0
         self.listeners, self.driver = StepListeners(), RoundDriver(self._record)
-        self.callbacks = Callbacks()
+        self.callbacks, self.host = Callbacks(), HostReduction("model")
         self.first_meeting = FirstMeeting(keeps=False)
         terminator = SimpleNamespace(stepped=lambda: log.append("completed"))
         equal = {

@@ -25,7 +25,7 @@ def slow_link(compute: float, transfer: float):
     run_round, job_model, waits = Tuner.run_round, Tuner.job_model, {}
 
     def as_large_model(tuner):
-        return job_model(tuner)._replace(is_tiny=False)
+        return job_model(tuner)._replace(is_tiny=False, latency=0.0)
 
     def note_options(tuner, round_):
         seconds = transfer(tuner.rounds.number) if callable(transfer) else transfer

@@ -45,6 +45,18 @@ void gossip_unscale(float *, const uint8_t *, long, int, int);
 void gossip_scale_mean(long, const long *, float *const *, uint8_t *, long, int, uint32_t, long,
                        const uint8_t *const *);
 void gossip_unscale_into(long, const long *, float *const *, const uint8_t *, long, int);
+typedef void Encode(const float *, long, uint8_t *, long, long, int, uint32_t);
+typedef void Decode(float *, long, const uint8_t *, long, long, int);
+Encode gossip_encode_range, gossip_encode_levels;
+Decode gossip_decode_range, gossip_decode_levels;
+#define NORMALIZED Encode *, Decode *, int
+void gossip_normalized_mean(NORMALIZED, const uint16_t *, uint8_t *, long, long, const long *,
+                            float *const *, uint32_t, long, const uint8_t *const *);
+void gossip_normalized_into(NORMALIZED, const uint16_t *, const uint8_t *, long, long, const long *,
+                            float *const *);
+void gossip_normalized_learn(NORMALIZED, uint16_t *, const uint8_t *, long, long, long);
+int gossip_compact(const uint8_t *, uint8_t *, const uint8_t *, long, long, long, long);
+int gossip_expand(uint8_t *, const uint8_t *, const uint8_t *, long, long, long, long);
 void gossip_rotate(const float *, uint8_t *, const int64_t *, long, int, const float *,
                    const float *);
 void gossip_unrotate(float *, const uint8_t *, const int64_t *, long, int, const float *);
@@ -191,6 +203,49 @@ static void means(int bits) {
     floats("unscale_into", bits, out, N);
 }
 
+static void normalized(Encode *encode, Decode *decode, int bits) {
+    static const long places[] = {700, 0, 0, N - 704, 704, 704};
+    static uint8_t received[2 * N];
+    uint16_t squares[N];
+    for (int i = 0; i < N; i++) squares[i] = (uint16_t)(0x3800 + (draw() >> 21));
+    memset(message, 0, sizeof message), memset(received, 0, sizeof received);
+    gossip_normalized_mean(encode, decode, bits, squares, received, N, 2, places,
+                           (float *[]){r, r}, 1, 0, NULL);
+    gossip_normalized_mean(encode, decode, bits, squares, message, N, 2, places, (float *[]){x, x},
+                           12345, 1, (const uint8_t *[]){received});
+    bytes("normalized_mean", bits, message, sizeof message);
+    memcpy(out, s, sizeof out);
+    gossip_normalized_into(encode, decode, bits, squares, message, N, 2, places,
+                           (float *[]){out, out});
+    floats("normalized_into", bits, out, N);
+    gossip_normalized_learn(encode, decode, bits, squares, message, N, 0, 1);
+    bytes("normalized_learn", bits, squares, sizeof squares);
+}
+
+static void ranges(void) {
+    memset(message, 0, sizeof message);
+    gossip_encode_levels(x, N, message, N, 0, 3, 0);
+    gossip_decode_levels(out, N, message, N, 0, 3);
+    floats("levels", 5, out, N);
+    gossip_encode_range(x, N, message, N, 0, 4, 12345);
+    gossip_decode_range(out, N, message, N, 0, 4);
+    floats("range", 4, out, N);
+    normalized(gossip_encode_levels, gossip_decode_levels, 3);
+    normalized(gossip_encode_range, gossip_decode_range, 4);
+}
+
+static void empty_blocks(void) {
+    static const uint8_t empty[9];
+    static uint8_t compact[2 * N], expanded[2 * N];
+    const long count = N / 16, start = (count + 7) / 8;
+    gossip_scale(x, message, N, 16, 4, 12345);
+    memset(message + 10, 0, 20), memset(message + count + 8 * 10, 0, 8 * 20);
+    int filled = gossip_compact(message, compact, empty, count, 1, 8, start);
+    bytes("compact", filled, compact, (size_t)(start + 9 * filled));
+    gossip_expand(expanded, compact, empty, count, 1, 8, start);
+    bytes("expand", filled, expanded, (size_t)(9 * count));
+}
+
 static void largest(int k, int low) {
     int nbytes = 4 + (k * (3 + low) + ((N - 1) >> low) + 7) / 8;
     gossip_select(x, message, 1, N, nbytes, k, low);
@@ -233,6 +288,8 @@ int main(void) {
         optimizers();
         for (int bits = 4; bits <= 8; bits += 2) residues(bits, sizes[k]);
         for (int bits = 2; bits <= 8; bits++) blocks(bits), means(bits);
+        ranges();
+        empty_blocks();
         largest(12, 7);
         largest(100, 3);
     }

@@ -87,7 +87,7 @@ def test_each_way_in_takes_one_peer_against_late_machines_unless_segments_are_gi
         trained(me, timing="auto", wire_dtype="auto")
     advise_for_attach(False)
     chosen = [re.search("pass (.*) in place", line)[1] for line in told if " uses " in line]
-    assert chosen == [*2 * ["segments='one', timing='delayed'"], "timing='delayed'"]
+    assert chosen == [*2 * ["segments='one', timing='delayed'"], "timing='delayed'"], told
 
 
 @on_ranks([Job(4)])

@@ -526,7 +526,7 @@ def test_nccl_buckets_are_collected_without_the_host(nccl: bool, monkeypatch: An
     )
     monkeypatch.setattr(gradients, "horovod", backend)
     monkeypatch.setattr(gradients, "watched", mock.Mock(side_effect=TimeoutError("rank 1")))
-    reduction = mock.Mock(_under_way=deque(), _is_in_place=lambda _: False)
+    reduction = mock.Mock(_under_way=deque(), _is_in_place=lambda _: False, _host=None)
     reduction._collect = lambda one: collected.append(one.wait(None))
     for bucket in range(3):
         reduction._under_way.append(gradients.Launched((bucket,), [], [(torch.ones(1), None)]))

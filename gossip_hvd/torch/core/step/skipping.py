@@ -81,7 +81,7 @@ class SkippingScript:
 def _values_of(parameter: torch.Tensor) -> torch.Tensor:
     """Return the real values that this rank has of a gradient, with their own version counter."""
     if (gradient := parameter.grad) is None:
-        return torch.empty(0)
+        return torch.empty(0, device="cpu")
     values = (gradient._values() if gradient.is_sparse else local(gradient)).data
     return torch.view_as_real(values) if values.is_complex() else values
 
