@@ -26,8 +26,11 @@ processes need the core.
 SPIN_IF_CROWDED = 1e-3
 """The same on a host that has more ranks than cores."""
 
-PAUSE = 5e-5
-"""Seconds of sleep between two tests."""
+PAUSE_PART, LONGEST_PAUSE = 1 / 200, 1e-3
+"""The sleep between two tests, as a part of the wait so far, and its limit in seconds."""
+
+PAUSE_PART_IF_CROWDED = 1 / 4
+"""There each test takes a core from a rank that the others are waiting for."""
 
 
 class _Backend:
@@ -91,21 +94,24 @@ def watched(handle: int, facts: Callable[[], Facts]) -> Any:
         facts: says who waits for whom; called only if there is something to wait for.
     """
     if not horovod.poll(handle):
-        sleep_after = time.monotonic() + _spin(session.current().world.local_size)
+        began = time.monotonic()
+        spin, pause_part = _polling(session.current().world.local_size)
         with waiting(facts()) as wait:
             while not horovod.poll(handle):
                 wait.check()
-                if time.monotonic() < sleep_after:
+                waited = time.monotonic() - began
+                if waited < spin:
                     os.sched_yield()
                 else:
-                    time.sleep(PAUSE)
+                    time.sleep(min(pause_part * waited, LONGEST_PAUSE))
     return horovod.synchronize(handle)
 
 
 @lru_cache
-def _spin(ranks: int) -> float:
-    """Seconds without sleep, for so many ranks on this host."""
-    return SPIN if ranks <= (os.cpu_count() or 1) else SPIN_IF_CROWDED
+def _polling(ranks: int) -> tuple[float, float]:
+    """Return the seconds without sleep and the part for a pause, for so many ranks on this host."""
+    is_crowded = ranks > (os.cpu_count() or 1)
+    return (SPIN_IF_CROWDED, PAUSE_PART_IF_CROWDED) if is_crowded else (SPIN, PAUSE_PART)
 
 
 def countable(tensor: torch.Tensor, kind: str, name: object, *, rows: bool = False) -> torch.Tensor:
