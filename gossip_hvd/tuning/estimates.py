@@ -61,8 +61,8 @@ class Estimates:
         """Return what measured candidates have taken beyond the model, if they are like this one.
 
         Waits for peers that are not known to be late are taken to be common to all candidates.
-        Gossip is to save a wait for the link or for late peers. So it is not expected to take less
-        processor time than the best all-reduce, nor, among punctual peers, than all of ours.
+        Among punctual peers gossip is to save a wait for the link. So there it is not expected to
+        take less processor time than the best all-reduce, nor than all of ours.
         """
         overheads = {
             one: max(0.0, self._punctual_step(one) - self.model.punctual_step(one))
@@ -72,9 +72,9 @@ class Estimates:
         common = 0.0 if self.model.late else min(s.wait_for_peers for s in self._timings.values())
         overhead = min(alike, default=common)
         all_reduces = [one for one in self._timings if one.method]
-        if config.method or not all_reduces:
+        if config.method or self.model.late or not all_reduces:
             return overhead
-        ours = [overheads[one] for one in all_reduces if not (one.is_host or self.model.late)]
+        ours = [overheads[one] for one in all_reduces if not one.is_host]
         return max(overhead, overheads[min(all_reduces, key=self._punctual_step)], min(ours or [0]))
 
 

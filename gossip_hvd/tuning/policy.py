@@ -296,9 +296,11 @@ def _next_trial(state: PolicyState, review: Review, estimates: Estimates) -> Exc
     promising = [one for one in allowed if _is_worth_a_trial(one, state, review, estimates)]
     if not promising:
         return None
-    # A trial of gossip costs a merge, so it comes after those of the all-reduces.
+    # A trial of gossip costs a merge, so it comes after those of the all-reduces. But none of these
+    # escapes late machines.
     cheap = [one for one in promising if one.method and _promises_gain(one, state, estimates)]
-    wanted = select({one: estimates.cost(one) for one in cheap or promising})
+    first = promising if review.job.late else cheap or promising
+    wanted = select({one: estimates.cost(one) for one in first})
     if _may_keep(wanted, review):
         return wanted
     # The checks see a node's own gradient only under our all-reduce.
@@ -328,12 +330,13 @@ def _promises_gain(config: ExchangeConfig, state: PolicyState, estimates: Estima
     """Whether it should be clearly faster than the kept one.
 
     A rank that waits for a core in its computation waits about as long for one in a round. That is
-    no reason to give up accuracy by gossip.
+    no reason to give up accuracy by gossip. The replay of late machines leaves such waits out.
     """
     if config in state.timings and not _has_won(config, state, estimates):
         return False
     cost, steps = estimates.cost(config), state.timings[state.kept]
-    noise = max(BRIEF, steps.error, 0.0 if config.method else steps.queued)
+    queued = 0.0 if config.method or estimates.model.late else steps.queued
+    noise = max(BRIEF, steps.error, queued)
     return estimates.cost(state.kept) > max(TOLERANCE * cost, cost + noise)
 
 
@@ -351,8 +354,8 @@ def _must_time_baseline_again(state: PolicyState, review: Review, estimates: Est
     baseline, kept = state.candidates[0], state.kept
     if not (state.has_timed_start and baseline != kept and _is_allowed(baseline, review)):
         return False
-    if baseline not in state.timings:
-        return False
+    if baseline not in state.timings or (review.job.late and not kept.method):
+        return False  # No all-reduce escapes late machines, however fast its start.
     slow_start = max(0.0, state.timings[baseline].compute - state.timings[kept].compute)
     return estimates.cost(baseline) - slow_start < EVIDENT * estimates.cost(kept)
 

@@ -126,7 +126,7 @@ def test_it_returns_when_machines_are_punctual_again():
     job = late_job()
     job.multiples[2 * TRIAL :] = 1.0
     assert job.train(120).choice == DEFAULT
-    assert (job.has_one_peer, len(job.changes)) == (False, 1)
+    assert (job.has_one_peer, len(job.changes)) == (False, 2)
 
 
 @pytest.mark.slow
