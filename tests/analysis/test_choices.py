@@ -135,7 +135,8 @@ def test_plan_counts_the_steps_of_the_optimizer_that_it_is_given(capsys, monkeyp
         (0.6, "--round-trip 400ms", "delayed"),
         (0.6, "--framework keras", "accurate"),
         (0.6, "--equal-gradients", "accurate"),
-        (4.0, "--nodes 64", "accurate-4"),
+        (2.4, "--nodes 64", "accurate-4"),
+        (4.0, "--nodes 64", "five-levels"),
         (50.0, "--nodes 16", "sparse"),
         (0.1, "--nodes 64 --late 0.05,1s", "allreduce"),  # Gossip needs twice the steps there.
         (0.1, "--nodes 32 --late 0.05,5s", "decentralized"),

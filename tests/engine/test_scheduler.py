@@ -18,6 +18,7 @@ from rows import ROWS, simulation
 from gossip_hvd.adapter.first_meeting import FirstMeeting
 from gossip_hvd.adapter.host_reduction import HostReduction
 from gossip_hvd.adapter.model import Callbacks, Model
+from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.round_driver import RoundDriver
 from gossip_hvd.adapter.step_listeners import StepListeners
 from gossip_hvd.engine.engine import Engine
@@ -86,7 +87,7 @@ class Program(Model):
         self._record, self.skipped = engine.ctx.record, 0
         self.listeners, self.driver = StepListeners(), RoundDriver(self._record)
         self.callbacks, self.host = Callbacks(), HostReduction("model")
-        self.first_meeting = FirstMeeting(keeps=False)
+        self.first_meeting, self.options = FirstMeeting(keeps=False), EngineOptions()
         terminator = SimpleNamespace(stepped=lambda: log.append("completed"))
         equal = {
             "service": lambda kind, make=None: kind(),

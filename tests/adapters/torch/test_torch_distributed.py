@@ -200,6 +200,7 @@ def test_a_group_of_the_program_replaces_ours_and_is_checked(me: Rank) -> None:
 def test_shutdown_destroys_the_group_and_ends_a_barrier_without_this_rank(me: Rank) -> None:
     default_group._destroy()
     init_process_group()
+    hvd.barrier()  # Rank 1 may still be connecting when rank 0 has its group.
     if me.rank:
         with pytest.raises(RuntimeError, match="by peer"):
             dist.barrier()
