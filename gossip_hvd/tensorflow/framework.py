@@ -17,6 +17,7 @@ from gossip_hvd.adapter.variables.framework import (
     SPARSE,
     Action,
     NodeAverage,
+    Shortcut,
     TimedAverage,
 )
 from gossip_hvd.adapter.variables.overlap import BucketSource
@@ -28,6 +29,7 @@ from gossip_hvd.tensorflow.host_calls import (
     call_with_variables_if,
     refuse_strategy_and_xla,
     run_on_host,
+    shortcut_in_graph,
 )
 from gossip_hvd.tensorflow.host_library import devices_of, timed_average
 from gossip_hvd.tensorflow.overlap import GraphOverlap
@@ -133,6 +135,10 @@ class TensorFlow:
     ) -> dict[int, Any]:
         """Return the tensors of ``trace``, or others; ``is_due`` decides anew in every step."""
         return branch_on_host(is_due, trace, otherwise, numbers)
+
+    def shortcut_if(self, are_equal: Callable[[], bool]) -> Shortcut:
+        """Make a shortcut; each step asks ``are_equal`` at this point."""
+        return shortcut_in_graph(are_equal)
 
     def call_if(self, is_due: Callable[[], bool], action: Action, variables: Sequence[Any]) -> None:
         """Call a function that reads and assigns these variables, in the steps when it is due."""

@@ -15,7 +15,7 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.ops import control_flow_util
 
-from gossip_hvd.adapter.variables.framework import Action
+from gossip_hvd.adapter.variables.framework import Action, Shortcut
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.tensorflow.variable_memory import Pack, TensorFlowMemory, native
@@ -113,6 +113,19 @@ def branch_on_host(
         tf.ensure_shape(answer, ()), lambda: (trace(), answer), lambda: (dict(otherwise), answer)
     )
     return dict(results)
+
+
+def shortcut_in_graph(are_equal: Callable[[], bool]) -> Shortcut:
+    """Do what ``Framework.shortcut_if`` describes.
+
+    A condition without state yields each result of its branch as soon as that exists, and does not
+    wait for the inputs of the other branch.
+    """
+    if tf.executing_eagerly():
+        return lambda _, later: later
+    (answer,) = _call(lambda: np.bool_(are_equal()), [], [tf.bool])
+    is_open = tf.ensure_shape(answer, ())
+    return lambda early, later: dict(tf.cond(is_open, lambda: dict(early), lambda: later))
 
 
 def call_with_variables_if(

@@ -36,6 +36,7 @@ from gossip_hvd.adapter.variables.framework import (
     BackwardOverlap,
     Framework,
     NodeAverage,
+    Shortcut,
 )
 from gossip_hvd.adapter.variables.host_routes import HostRoutes
 from gossip_hvd.adapter.variables.overlap import UpdateRule, can_overlap
@@ -150,7 +151,7 @@ class VariablesTraining:
         self.sampler, self.checks = observe_steps(self.model)
         self.overlap: BackwardOverlap | None = None
         self._merged_at = self._equal_at = 0
-        self._in_order = self._has_all_reduced = False
+        self._in_order = self._has_all_reduced = self._was_by_host = False
         self._support = GossipSupport(overlaps=False)
         self._differing: set[int] = set()  # gradients that only some ranks had
         self._traced: dict[tuple[int, ...], list[int]] = {}
@@ -366,12 +367,13 @@ class VariablesTraining:
             reduce = partial(self.overlap.average, own, trained, how, self._update_rule())
         else:
             reduce = partial(self.framework.average, list(own.values()), how)
+        shortcut = self.framework.shortcut_if(self._may_update_early) if how.routes else None
         reduced, waited = (
             self._timed([*own.values()], reduce) if how.routes else (reduce(), math.nan)
         )
         averaged = dict(zip(own, reduced, strict=True))
         if self._changes_method:
-            averaged = self._all_reduce_if_chosen(averaged, waited)
+            averaged = self._all_reduce_if_chosen(averaged, waited, shortcut)
         elif self._acts_before:
             slots = self._used if self.model.method.hooks else (GRADIENTS,)
             given = averaged if GRADIENTS in self._used else {}
@@ -458,17 +460,32 @@ class VariablesTraining:
 
     # With method="auto" a graph has both kinds of round, and each step takes one of them ---------
 
-    def _all_reduce_if_chosen(self, gradients: Mapping[int, Any], waited: Any) -> dict[int, Any]:
+    def _all_reduce_if_chosen(
+        self, gradients: Mapping[int, Any], waited: Any, shortcut: Shortcut | None
+    ) -> dict[int, Any]:
         of_kind = self.framework.of_kind
         dense = {i: of_kind(DENSE, one, self._variables[i]) for i, one in gradients.items()}
         all_reduce = partial(self._run, (GRADIENTS,), self._all_reduce, (), dense)
-        return self.framework.run_if(self._needs_gradients, all_reduce, dense, [waited])
+        reduced = self.framework.run_if(self._needs_gradients, all_reduce, dense, [waited])
+        return shortcut(dense, reduced) if shortcut else reduced
+
+    def _may_update_early(self) -> bool:
+        """Return whether each variable may be updated as soon as Horovod has averaged its gradient.
+
+        The step's empty round then runs beside the updates, so it must not touch the weights. It
+        may do so after a step of another kind, and to finish another optimizer's round.
+        """
+        model = self.model
+        is_by_host = model.host.chosen(model.present_method) is not None
+        is_busy = any(other.active and other.model.engine.in_flight for other in self._others)
+        return is_by_host and self._was_by_host and not is_busy
 
     def _needs_gradients(self, waited: float) -> bool:
         """Return whether this library all-reduces them; if Horovod has, run the empty round now."""
         model = self.model
         self._has_all_reduced = model.present_method.needs.replicated
-        if model.host.current is None:
+        self._was_by_host = model.host.current is not None
+        if not self._was_by_host:
             return self._has_all_reduced
         if not math.isnan(waited):
             model.engine.tuner.timer.waited_for_host(max(0.0, waited))

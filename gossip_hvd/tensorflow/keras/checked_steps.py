@@ -79,6 +79,20 @@ def taped(
         _weigh_if(_call(sampler, on_host, found), training)
 
 
+def check_before_average(training: VariablesTraining, optimizer: Any) -> Any:
+    """Trace the first part of ``checked`` now, if Horovod may average the step's gradients.
+
+    That part keeps all variables from changing. After the average it would wait for the step's
+    round, and so would their updates. Returns ``due`` for ``checked``, or None.
+    """
+    sampler, due = training.sampler, None
+    if sampler.enabled and training.how.routes and framework().tracing() and not _in_xla():
+        with sampler.reading(*Values):
+            responses_of(optimizer, training.model)
+            due = _before_update(training, optimizer)
+    return due
+
+
 def checked(
     training: VariablesTraining,
     optimizer: Any,
@@ -86,6 +100,7 @@ def checked(
     grads: Sequence[Any],
     variables: Sequence[Any],
     own: Sequence[Any] = (),
+    due: Any = None,
 ) -> Any:
     """Run an optimizer's update with ``lr_correction``, and tell the sampler about it.
 
@@ -96,6 +111,7 @@ def checked(
         grads: averaged; one for each variable, or None.
         variables: those of this step.
         own: this rank's gradients before the average, which may have made sparse ones dense.
+        due: the result of ``check_before_average`` for this step, if that was called.
     """
     sampler, after_update = training.sampler, None
     if _in_xla():
@@ -105,7 +121,7 @@ def checked(
     if sampler.enabled:
         with sampler.reading(*Values):
             responses_of(optimizer, training.model)  # on all ranks, in case its step communicates
-            due = _before_update(training, optimizer)
+            due = _before_update(training, optimizer) if due is None else due
             after_update = _probe(training, optimizer, grads, variables, own or grads)
     with correcting(optimizer, training.model):
         result = update()

@@ -25,7 +25,7 @@ from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.tensorflow.joining import announce
 from gossip_hvd.tensorflow.keras.arguments import history_of, refuse_distribution
 from gossip_hvd.tensorflow.keras.backend import framework
-from gossip_hvd.tensorflow.keras.checked_steps import checked
+from gossip_hvd.tensorflow.keras.checked_steps import check_before_average, checked
 from gossip_hvd.tensorflow.keras.merged_state import KerasOptimizerState
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
 from gossip_hvd.tensorflow.keras.nesting import rate_of
@@ -145,13 +145,14 @@ class Distributed(_Base):  # type: ignore[misc]
             ]
 
             trained = [variables[i] for i in places]
+            due = check_before_average(self._gossip_adapter, self)
 
             def with_averaged(averaged: list[Any]) -> Any:
                 averaged = with_shared_overflow(self, averaged, trained)
                 found = dict(zip(places, averaged, strict=True))
                 every = [found.get(i, g) for i, g in enumerate(grads)]
                 step = functools.partial(run_update, self, update, every, variables)
-                return checked(self._gossip_adapter, self, step, every, variables, grads)
+                return checked(self._gossip_adapter, self, step, every, variables, grads, due)
 
             return self._step(with_averaged, [grads[i] for i in places], trained, rate)
 

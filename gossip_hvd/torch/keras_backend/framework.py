@@ -12,7 +12,14 @@ import torch
 from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.host_reduction import Devices
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.variables.framework import ABSENT, DENSE, Action, NodeAverage, TimedAverage
+from gossip_hvd.adapter.variables.framework import (
+    ABSENT,
+    DENSE,
+    Action,
+    NodeAverage,
+    Shortcut,
+    TimedAverage,
+)
 from gossip_hvd.adapter.variables.overlap import BucketSource
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Memory
@@ -179,6 +186,10 @@ class Torch:
     ) -> dict[int, Any]:
         """Return the tensors of ``trace`` if it is due, or else the others."""
         return trace() if is_due(*numbers) else dict(otherwise)
+
+    def shortcut_if(self, are_equal: Callable[[], bool]) -> Shortcut:
+        """Make one that is never taken, since the program computes in its own order."""
+        return lambda _, later: later
 
     def call_if(self, is_due: Callable[[], bool], action: Action, variables: Sequence[Any]) -> None:
         """Call a function if it is due."""

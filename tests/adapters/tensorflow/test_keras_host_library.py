@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from importlib import import_module
 from unittest import mock
 
@@ -135,6 +136,47 @@ def test_accumulated_eager_and_compiled_steps_are_those_of_the_exact_all_reduce(
         assert host.numbers == [1, 2, 5], options
         run.control = exact.model.get_weights()
         assert run.error < 1e-6, options
+
+
+@on_ranks([SINGLE])
+def test_updates_overlap_with_backward_as_under_horovod(me: Rank) -> None:
+    tf, overlapped = import_module("tensorflow"), []
+
+    def wait_for_update(before):
+        """Hold up backward until a later layer's weights change, for at most three seconds."""
+        deadline = time.monotonic() + (3 if run.gossip.engine.number == 10 else 0)
+        while time.monotonic() < deadline and np.array_equal(read(), before):
+            time.sleep(0.01)
+        overlapped.append(not np.array_equal(read(), before))
+        return np.float32(1)
+
+    def read():
+        return np.array(layers[-2].kernel.numpy())
+
+    class Held(keras.layers.Layer):
+        def call(self, x):
+            before = tf.numpy_function(lambda _: read(), [x], tf.float32, stateful=False)
+
+            @tf.custom_gradient
+            def held(x):
+                def gradient(upstream):
+                    one = tf.numpy_function(wait_for_update, [before], tf.float32, stateful=False)
+                    return upstream * tf.ensure_shape(one, ())
+
+                return x + 0 * tf.reduce_sum(before), gradient
+
+            return tf.ensure_shape(held(x), x.shape)
+
+    layers = [keras.layers.Dense(512, use_bias=False) for _ in range(12)]
+    model = keras.Sequential([keras.Input((512,)), *layers[:4], Held(), *layers[4:]])
+    with scripted({0: "host"}):
+        run = hvd.DistributedOptimizer(keras.optimizers.SGD(0.01), method="auto")
+        model.compile(run, "mse")
+        x = np.random.default_rng(me.rank).normal(size=(12, 512)).astype(np.float32)
+        callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0)]
+        model.fit(x, x, batch_size=1, verbose=0, callbacks=callbacks)
+    assert not overlapped[0]
+    assert overlapped[10]
 
 
 @on_ranks([UNEQUAL, *ON_TORCH])
