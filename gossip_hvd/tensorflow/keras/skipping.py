@@ -35,10 +35,10 @@ class _SkippingOptimizer(StepListener):
     def __init__(self) -> None:
         self.is_bad, self._iterations, self._skips = False, math.nan, SkipRate()
 
-    def vote(self, training: VariablesTraining, probe: float, iterations: float) -> None:
-        """Vote, and count the last step; ``probe`` is NaN if this rank's gradient is not finite."""
+    def vote(self, training: VariablesTraining, bad: float, iterations: float) -> None:
+        """Vote, and count the last step; so many of this rank's gradients are not finite."""
         model, engine = training.model, training.model.engine
-        flags = partial(np.array, [math.isnan(probe)])
+        flags = partial(np.array, [bad > 0])
         found = model.vote_on_gradients(engine.reductions, flags, has_read=True)
         self.is_bad = found is not None and bool(found.any())
         if iterations > self._iterations:
@@ -60,16 +60,19 @@ def with_shared_overflow(
         listeners.add(_SkippingOptimizer())
     skipping = listeners[_SkippingOptimizer]
     dense = dict(enumerate(map(partial(framework.of_kind, DENSE), gradients, variables)))
-    probe = sum(ops.cast(ops.sum(one * 0), "float32") for one in dense.values())
+    bad = sum(1 - ops.cast(_is_finite(one), "float32") for one in dense.values())
     iterations = nested(optimizer)[-1].iterations
-    training.call_on_host(
-        partial(skipping.vote, training), [probe, ops.cast(iterations, "float64")]
-    )
+    training.call_on_host(partial(skipping.vote, training), [bad, ops.cast(iterations, "float64")])
 
     def not_finite() -> dict[int, Any]:
         return {i: one * math.nan for i, one in dense.items()}
 
     return [*framework.run_if(lambda: skipping.is_bad, not_finite, dense).values()]
+
+
+def _is_finite(gradient: Any) -> Any:
+    real = ops.abs(gradient) if "complex" in f"{gradient.dtype}" else gradient
+    return ops.all(ops.isfinite(real))
 
 
 def _may_skip(optimizer: Any) -> bool:

@@ -311,11 +311,13 @@ def _tensorflows_ops() -> Any:
     """The functions of ``keras.ops`` that the adapter calls, for a process without Keras 3."""
     tf = import_module("tensorflow")
     return SimpleNamespace(
+        abs=tf.abs,
+        all=tf.reduce_all,
         cast=tf.cast,
         cond=tf.cond,
         convert_to_numpy=lambda x: np.array(x.numpy() if hasattr(x, "numpy") else x),
         convert_to_tensor=tf.convert_to_tensor,
-        sum=tf.reduce_sum,
+        isfinite=tf.math.is_finite,
         zeros_like=tf.zeros_like,
     )
 
