@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.engine import Engine
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.context import Session
 from gossip_hvd.job.host_span import HostSpan
@@ -98,14 +98,14 @@ class HostReduction:
             self.span.begin_reduction(self._key)
         return self.current
 
-    def count_bytes(self, ctx: RankContext) -> None:
+    def count_bytes(self, engine: Engine, *, compresses: bool) -> None:
         """Count the reduction under way as a ring of the nodes, since no library reports bytes."""
         if self.current is None:
             return
-        fields, nodes = ctx.layout.fields, len(ctx.nodes)
-        in_fp16 = sum(min(one.nbytes, 2 * one.size) for one in fields)
-        nbytes = in_fp16 if self.current.fp16 or ctx.fp16 else ctx.layout.nbytes
-        self.bytes_sent += 2 * (nodes - 1) * nbytes // (nodes * len(ctx.nodes[ctx.node]))
+        layout, nodes = engine.layout, len(engine.cluster.nodes)
+        in_fp16 = sum(min(one.nbytes, 2 * one.size) for one in layout.fields)
+        nbytes = in_fp16 if self.current.fp16 or compresses else layout.nbytes
+        self.bytes_sent += 2 * (nodes - 1) * nbytes // (nodes * len(engine.node_ranks))
 
     def follow(self, method: Method) -> None:
         """Prepare the span for the next reduction, which has this method; all ranks must call."""

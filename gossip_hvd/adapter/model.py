@@ -123,7 +123,7 @@ class Model:
             corrected_model=self.number if self.corrects_lr else None,
         )
         self.driver = RoundDriver(self._record)
-        self.host = HostReduction(self.key)
+        self.host, self._compresses = HostReduction(self.key), arguments.compression == "fp16"
         self.listeners = StepListeners(LastMerge(), JobListener(), ReplicaDrift(merging))
         self.first_meeting = FirstMeeting(keeps=current.world.rank == 0, steps_later=steps_later)
         current.watch.activity.add_recorder(self._record)
@@ -304,7 +304,7 @@ class Model:
             self.count_step()
         shares, data_rank = sample_weight_of(self.session).shares, self.session.roster.data_rank_of
         self.engine.samples_of = (lambda rank: shares[data_rank(rank)]) if shares else None
-        self.host.count_bytes(self.engine.ctx)
+        self.host.count_bytes(self.engine, compresses=self._compresses)
         if (steps := self.engine.reduced(by_host=self.host.current is not None)) is not None:
             if self.engine.weights_pending:
                 self._keep_weights()

@@ -75,7 +75,8 @@ def test_a_slow_link_is_named_with_what_would_pay(me: Rank) -> None:
 def test_the_link_is_blamed_only_for_steps_after_auto_has_chosen(me: Rank) -> None:
     with warned(me):
         train_for_a_minute(me, [1, 1], 7, recipe="auto")
-    with warned(me, "the link makes the job slower"):
+    no_trials = mock.patch("gossip_hvd.tuning.policy.BRIEF", 60.0)  # They would go by real times.
+    with warned(me, "the link makes the job slower"), no_trials:
         train_for_a_minute(me, [0.125, 0.125], 0.875, recipe="auto")
 
 

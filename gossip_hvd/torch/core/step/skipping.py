@@ -101,7 +101,7 @@ def _write(parameter: torch.Tensor, value: float, place: int) -> None:
         indices = torch.zeros(dims, 1, dtype=torch.long, device=gradient.device)
         row = parameter.new_zeros(1, *parameter.shape[dims:])
         parameter.grad = torch.sparse_coo_tensor(
-            indices, row, parameter.shape, check_invariants=True
+            indices, row, parameter.shape, device=gradient.device, check_invariants=True
         )
     if (values := _values_of(parameter)).numel():
         values[(place,) * values.dim()] = value
