@@ -322,7 +322,9 @@ def _is_worth_a_trial(
     if not _is_within_budget(state, review, estimates):
         return False
     if is_new and state.prefers(config, kept):
-        return estimates.cost(config) <= estimates.cost(kept)
+        # The host library reports no times of its own, so its prediction is the least certain.
+        doubt = EVIDENT if config.is_host else 1.0
+        return estimates.cost(config) <= doubt * estimates.cost(kept)
     return _promises_gain(config, state, estimates)
 
 
