@@ -313,16 +313,31 @@ def _weights(training: VariablesTraining) -> tuple[list[str], Any]:
     }
     if not (variables := [v for v, _ in sampled.values()]):
         return [], None
+    if framework().name == "tensorflow" and all(map(_is_in_host_memory, variables)):
+        return [*sampled], np.stack([_row_by_numpy(*one) for one in sampled.values()])
     backend = _backend()
     wide = (ops.cast(ops.convert_to_tensor(v), "float32") for v in variables)
     sums = backend.stack([backend.sum(one) / math.prod(one.shape) ** 0.5 for one in wide])
     sums = backend.reshape(ops.cast(sums, _sample_dtype(sampled)), [-1, 1])
-    return [*sampled], backend.concatenate([_sample(sampled, variables), sums], 1)
+    rows = backend.concatenate([_sample(sampled, variables), sums], 1)
+    return [*sampled], ops.convert_to_numpy(rows)
+
+
+def _is_in_host_memory(variable: Any) -> bool:
+    return "CPU:" in backend_variable(variable).device
+
+
+def _row_by_numpy(variable: Any, places: Any) -> Any:
+    """Return a row of ``Sample``; TensorFlow's eager operations take several times as long."""
+    flat = np.asarray(backend_variable(variable).value()).reshape(-1)
+    with np.errstate(all="ignore"):
+        total = flat.sum(dtype=np.float32)
+        return np.append(flat[places].astype(np.float64), total / math.sqrt(flat.size))
 
 
 def _weights_now(training: Callable[[], VariablesTraining | None]) -> Sample | None:
     names, values = _weights(alive) if (alive := training()) else ([], None)
-    return Sample(names, ops.convert_to_numpy(values).astype(np.float64)) if names else None
+    return Sample(names, values.astype(np.float64)) if names else None
 
 
 def follow_plain_steps(kind: type, name: str) -> None:
