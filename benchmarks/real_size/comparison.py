@@ -145,15 +145,23 @@ FURTHER_TABLES = {ALL_REDUCE_STEM: all_reduce_table, DRIFT_STEM: drift_table}
 """By the file of their rows."""
 
 
+def _with_other_stored_rows(stem: str, rows: list[Measured]) -> list[Measured]:
+    """Add the stored rows that were not measured again; each of these names its own commit."""
+    stored = load(stem)
+    earlier = {row["row"]: {"commit": stored["about"]["commit"], **row} for row in stored["rows"]}
+    by_name = earlier | {row["row"]: row for row in rows}
+    return [by_name[name] for name in EVERY_ROW if name in by_name]
+
+
 def run_further(stem: str, *, save: bool, names: Iterable[str], repeats: int, width: int) -> str:
     """As ``run``, for the rows of one of ``FURTHER_TABLES``."""
     file, text_of = ResultFile("real_size", stem), FURTHER_TABLES[stem]
     rows = []
     for name in names:
         rows.append(measure(name, repeats, width))
-        print(json.dumps(rows[-1]), file=sys.stderr, flush=True)  # The whole takes half an hour.
+        print(json.dumps(rows[-1]), file=sys.stderr, flush=True)  # All take twenty minutes.
     if save:
-        file.write({"rows": rows})
+        file.write({"rows": _with_other_stored_rows(stem, rows)})
     return f"{text_of(rows)}\nIn processor time:\n{text_of(rows, 'cpu')}"
 
 
