@@ -337,7 +337,7 @@ def _row_by_numpy(variable: Any, places: Any) -> Any:
 
 def _weights_now(training: Callable[[], VariablesTraining | None]) -> Sample | None:
     names, values = _weights(alive) if (alive := training()) else ([], None)
-    return Sample(names, values.astype(np.float64)) if names else None
+    return Sample(names, np.asarray(values, np.float64)) if names else None
 
 
 def follow_plain_steps(kind: type, name: str) -> None:
