@@ -314,7 +314,8 @@ def _weights(training: VariablesTraining) -> tuple[list[str], Any]:
     if not (variables := [v for v, _ in sampled.values()]):
         return [], None
     if framework().name == "tensorflow" and all(map(_is_in_host_memory, variables)):
-        return [*sampled], np.stack([_row_by_numpy(*one) for one in sampled.values()])
+        by_numpy = [_row_by_numpy(*one) for one in sampled.values()]
+        return [*sampled], np.array(by_numpy, _sample_dtype(sampled))
     backend = _backend()
     wide = (ops.cast(ops.convert_to_tensor(v), "float32") for v in variables)
     sums = backend.stack([backend.sum(one) / math.prod(one.shape) ** 0.5 for one in wide])
