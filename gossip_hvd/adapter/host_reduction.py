@@ -102,9 +102,9 @@ class HostReduction:
         """Count the reduction under way as a ring of the nodes, since no library reports bytes."""
         if self.current is None:
             return
-        layout, nodes = engine.layout, len(engine.cluster.nodes)
-        in_fp16 = sum(min(one.nbytes, 2 * one.size) for one in layout.fields)
-        nbytes = in_fp16 if self.current.fp16 or compresses else layout.nbytes
+        nbytes, nodes = engine.layout.nbytes, len(engine.cluster.nodes)
+        if self.current.fp16 or compresses:
+            nbytes = sum(min(one.nbytes, 2 * one.size) for one in engine.layout.fields)
         self.bytes_sent += 2 * (nodes - 1) * nbytes // (nodes * len(engine.node_ranks))
 
     def follow(self, method: Method) -> None:

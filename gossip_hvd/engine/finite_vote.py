@@ -17,7 +17,7 @@ import numpy as np
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
-from gossip_hvd.engine.vote import Agreement
+from gossip_hvd.engine.vote import Agreement, largest_by_root
 from gossip_hvd.transport.exchange import tag_of
 
 PURPOSE = "say whether their gradients are finite"
@@ -92,7 +92,5 @@ class FiniteVote:
         agreement = Agreement(ctx, number, PURPOSE, in_node=False)
         if len(ranks) <= MOST_DIRECT:
             yield from agreement.largest(votes, tag, others, others)
-            return
-        children, parent = (others, []) if ctx.rank == ranks[0] else ([], ranks[:1])
-        yield from agreement.largest(votes, tag, children, parent)
-        yield from agreement.largest(votes, tag, parent, children)
+        else:
+            yield from largest_by_root(ctx, agreement, votes, tag)

@@ -107,3 +107,13 @@ def largest_everywhere(
     yield from agreement.largest(numbers, tag, children, parent)
     yield from agreement.largest(numbers, tag, parent, children)
     return [float(number) for number in numbers]
+
+
+def largest_by_root(
+    ctx: RankContext, agreement: Agreement, numbers: Array, tag: int
+) -> Generator[Subject, None, None]:
+    """Replace each number by the largest of any rank; the lowest rank collects and answers."""
+    root, *others = sorted(rank for node in ctx.nodes for rank in node)
+    children, parent = (others, []) if ctx.rank == root else ([], [root])
+    yield from agreement.largest(numbers, tag, children, parent)
+    yield from agreement.largest(numbers, tag, parent, children)

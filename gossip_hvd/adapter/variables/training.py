@@ -475,10 +475,8 @@ class VariablesTraining:
         The step's empty round then runs beside the updates, so it must not touch the weights. It
         may do so after a step of another kind, and to finish another optimizer's round.
         """
-        model = self.model
-        is_by_host = model.host.chosen(model.present_method) is not None
         is_busy = any(other.active and other.model.engine.in_flight for other in self._others)
-        return is_by_host and self._was_by_host and not is_busy
+        return self.model.uses_host and self._was_by_host and not is_busy
 
     def _needs_gradients(self, waited: float) -> bool:
         """Return whether this library all-reduces them; if Horovod has, run the empty round now."""

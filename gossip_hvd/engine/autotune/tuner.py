@@ -27,7 +27,13 @@ from gossip_hvd.engine.autotune.model_group import JobTuners
 from gossip_hvd.engine.autotune.ratio_tuner import RatioTuner
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
 from gossip_hvd.engine.autotune.step_window import StepWindow
-from gossip_hvd.engine.autotune.votes import BackgroundVote, LatenessVote, no_messages, vote
+from gossip_hvd.engine.autotune.votes import (
+    PURPOSE,
+    BackgroundVote,
+    LatenessVote,
+    no_messages,
+    vote,
+)
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.errors import CheckpointError
@@ -53,8 +59,6 @@ from gossip_hvd.tuning.rule import is_notable
 from gossip_hvd.tuning.step_time import StepModel
 from gossip_hvd.tuning.steps_needed import OptimizerKind
 from gossip_hvd.tuning.stragglers import FEWEST_STEPS
-
-PURPOSE = "compare the times of their steps"
 
 ALARM = 8
 """Rounds from one ``BackgroundVote`` to the next."""

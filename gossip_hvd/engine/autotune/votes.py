@@ -11,7 +11,7 @@ from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.rounds import RoundRunner
-from gossip_hvd.engine.vote import Agreement, largest_everywhere
+from gossip_hvd.engine.vote import Agreement, largest_by_root, largest_everywhere
 from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
@@ -82,7 +82,8 @@ class BackgroundVote:
     def __init__(self, ctx: RankContext, model_number: int, yes: bool) -> None:
         self._answer = np.array([yes])
         tag = tag_of("vote", 0, 0, FIRST_TAG + model_number % TAGS)
-        self._steps = _largest_by_root(ctx, self._answer, tag)
+        agreement = Agreement(ctx, 0, "say what their checks have found", in_node=False)
+        self._steps = largest_by_root(ctx, agreement, self._answer, tag)
         self.poll()
 
     @property
@@ -98,14 +99,6 @@ class BackgroundVote:
         """Wait for the result."""
         while (subject := next(self._steps, None)) is not None:
             yield subject
-
-
-def _largest_by_root(ctx: RankContext, numbers: Array, tag: int) -> Steps:
-    root, *others = sorted(rank for node in ctx.nodes for rank in node)
-    children, parent = (others, []) if ctx.rank == root else ([], [root])
-    agreement = Agreement(ctx, 0, "say what their checks have found", in_node=False)
-    yield from agreement.largest(numbers, tag, children, parent)
-    yield from agreement.largest(numbers, tag, parent, children)
 
 
 class _Verdict(NamedTuple):
