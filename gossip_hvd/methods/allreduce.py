@@ -25,6 +25,8 @@ from gossip_hvd.methods.needs import NO_GOSSIP, Needs
 from gossip_hvd.methods.plan import GRADIENTS, Round, exact_mean
 from gossip_hvd.methods.registry import registered
 
+_NEEDS = replace(NO_GOSSIP, timings=("atc",), writes=(GRADIENTS,), averages=(GRADIENTS,))
+
 
 @registered
 @dataclass(frozen=True)
@@ -46,7 +48,7 @@ class AllReduce(Method):
     @property
     def needs(self) -> Needs:
         """The step needs the result, so nothing can be applied later."""
-        return replace(NO_GOSSIP, timings=("atc",), writes=(GRADIENTS,), averages=(GRADIENTS,))
+        return _NEEDS
 
     @property
     def by_horovod(self) -> bool:

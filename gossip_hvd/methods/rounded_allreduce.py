@@ -35,6 +35,8 @@ from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import Round
 from gossip_hvd.methods.registry import METHODS, registered
 
+_NEEDS = replace(AllReduce().needs, averages=(), quantized=True)
+
 
 @registered
 @dataclass(frozen=True)
@@ -88,7 +90,7 @@ class RoundedAllReduce(AllReduce):
 
     @property
     def needs(self) -> Needs:
-        return replace(super().needs, averages=(), quantized=True)
+        return _NEEDS
 
     def delayed(self) -> Method:
         """``split_allreduce``; the default of 7 bits becomes its default of 4."""

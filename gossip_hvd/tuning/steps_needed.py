@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from enum import Enum
+from functools import lru_cache
 from typing import NamedTuple
 
 import numpy as np
@@ -78,6 +79,7 @@ WORST_TASK = 2.0
 """The worst task of these studies needs about so many times the further steps of their mean."""
 
 
+@lru_cache  # A review asks hundreds of times, while all ranks wait.
 def gossip_steps(
     nodes: float,
     optimizer: OptimizerKind,
