@@ -295,7 +295,10 @@ def _next_trial(state: PolicyState, review: Review, estimates: Estimates) -> Exc
         return allowed[0]
     promising = [one for one in allowed if _is_worth_a_trial(one, state, review, estimates)]
     if not promising:
-        return None
+        has_tried_ours = any(one.method and not one.is_host for one in state.timings)
+        can_learn = not (review.evidence.is_shuffled or has_tried_ours) and is_affordable
+        is_due = can_learn and _is_gossip_near(state, review, estimates)
+        return _for_verdict(state, allowed) if is_due else None
     # A trial of gossip costs a merge, so it comes after those of the all-reduces. But none of these
     # escapes late machines.
     cheap = [one for one in promising if one.method and _promises_gain(one, state, estimates)]
@@ -303,9 +306,23 @@ def _next_trial(state: PolicyState, review: Review, estimates: Estimates) -> Exc
     wanted = select({one: estimates.cost(one) for one in first})
     if _may_keep(wanted, review):
         return wanted
-    # The checks see a node's own gradient only under our all-reduce.
-    ours = next(one for one in allowed if not one.is_host)
-    return ours if state.kept.is_host and is_affordable else None
+    return _for_verdict(state, allowed) if is_affordable else None
+
+
+def _for_verdict(state: PolicyState, allowed: list[ExchangeConfig]) -> ExchangeConfig | None:
+    """Return the all-reduce under which the checks can judge the data; None if it is kept.
+
+    They see a node's own gradient only under one of ours.
+    """
+    return next(one for one in allowed if not one.is_host) if state.kept.is_host else None
+
+
+def _is_gossip_near(state: PolicyState, review: Review, estimates: Estimates) -> bool:
+    """Whether late machines may soon call for gossip; a few steps show rare stalls only roughly."""
+    gossips = [one for one in state.candidates if not one.method and _is_allowed(one, review)]
+    if review.job.late is None or not gossips:
+        return False
+    return min(map(estimates.cost, gossips)) < EVIDENT * estimates.cost(state.kept)
 
 
 def _is_worth_a_trial(
@@ -321,11 +338,16 @@ def _is_worth_a_trial(
         return _promises_gain(config, state, estimates)
     if not _is_within_budget(state, review, estimates):
         return False
-    if is_new and state.prefers(config, kept):
+    if is_new and state.prefers(config, kept) and not _escapes_late_machines(kept, review):
         # The host library reports no times of its own, so its prediction is the least certain.
         doubt = EVIDENT if config.is_host else 1.0
         return estimates.cost(config) <= doubt * estimates.cost(kept)
     return _promises_gain(config, state, estimates)
+
+
+def _escapes_late_machines(config: ExchangeConfig, review: Review) -> bool:
+    """Whether it saves a wait that every all-reduce has, so that no trial of one can surprise."""
+    return review.job.late is not None and not config.method
 
 
 def _promises_gain(config: ExchangeConfig, state: PolicyState, estimates: Estimates) -> bool:
@@ -356,8 +378,8 @@ def _must_time_baseline_again(state: PolicyState, review: Review, estimates: Est
     baseline, kept = state.candidates[0], state.kept
     if not (state.has_timed_start and baseline != kept and _is_allowed(baseline, review)):
         return False
-    if baseline not in state.timings or (review.job.late and not kept.method):
-        return False  # No all-reduce escapes late machines, however fast its start.
+    if baseline not in state.timings or _escapes_late_machines(kept, review):
+        return False
     slow_start = max(0.0, state.timings[baseline].compute - state.timings[kept].compute)
     return estimates.cost(baseline) - slow_start < EVIDENT * estimates.cost(kept)
 
@@ -385,6 +407,8 @@ def _settle(state: PolicyState, review: Review, estimates: Estimates) -> PolicyS
     rounds = min(rounds_between_probes(step, review_seconds), MOST_ROUNDS)
     growth = 4 if job.late else 2
     rounds = min(rounds, growth * (state.rounds_to_review if state.is_settled else TRIAL))
+    if kept.method and _is_gossip_near(state, review, estimates):
+        rounds = min(rounds, max(TRIAL, review.number // 4))
     return replace(
         _change_to(state, kept, review),
         usual=state.usual or state.timings[kept],

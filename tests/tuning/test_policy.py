@@ -150,6 +150,23 @@ def test_a_finding_ends_gossip_at_the_next_review(evidence):
     assert all(" " not in name and name not in evidence.ruled_out for name in after)
 
 
+STALLS = Lateness(0.32, 0.28, 0.13, 0.18, 0.08, 0.44)
+"""Against these, gossip on 16 nodes saves a tenth of the time to the same loss."""
+
+
+def test_gossip_that_escapes_late_machines_is_not_interrupted_for_a_trial_of_fp16():
+    run = Run(link(0.32, 0.001, nodes=16, late=STALLS)).train(200)
+    assert run.order == ["host", "backward one"]
+
+
+def test_if_the_first_steps_show_few_stalls_gossip_begins_soon_after_later_ones_show_more():
+    run = Run(link(0.32, 0.001, nodes=16, late=STALLS.scaled(0.6)), evidence=Evidence())
+    run.extra = lambda one: 0.05 * (one.method == "allreduce")
+    assert run.train(24).order == ["host", "allreduce", "host"]
+    run.model, run.evidence = run.model._replace(late=STALLS), SHUFFLED
+    assert run.train(TRIAL + 1).ran[-1] == "backward one"
+
+
 def test_late_machines_count_against_gossip_that_has_not_escaped_them():
     """A barrier of the script, for example, shows in its whole steps."""
     late = Lateness(1.0, 1.5, 1.2, 0.6, 0.2, 1.6)
