@@ -33,6 +33,10 @@ AT_FIRST, LATER = 2, 4
 NEW = 0.7
 """Rows are rare if those that the last batch did not use have this part of the squared gradient."""
 
+NEW_FOR_THE_TUNER = 0.4
+"""The same under ``method="auto"``, where a finding only keeps the all-reduce. Word vectors have
+about a half, and need 1.4 times the steps under gossip."""
+
 LARGE, UNUSED = 1 << 20, 50
 """Traffic is worth a warning from so many values on, if a batch uses one row in so many."""
 
@@ -81,7 +85,8 @@ class RareRows(Check):
         """Return how many of the latest batches in a row have each used mostly new rows."""
         used, squares = np.unique(table.rows), table.squares.astype(np.float64)
         before, in_a_row = self._last.get(table.name, (used, 0))
-        is_rare = squares[~np.isin(table.rows, before)].sum() > NEW * squares.sum()
+        limit = NEW_FOR_THE_TUNER if self.sampler.chooses_method else NEW
+        is_rare = squares[~np.isin(table.rows, before)].sum() > limit * squares.sum()
         in_a_row = in_a_row + 1 if is_rare else 0
         self._last[table.name] = used, in_a_row
         return in_a_row
@@ -117,7 +122,9 @@ class RareRows(Check):
             'and give the table a DistributedOptimizer with method="allreduce".',
             attach="",
         )
+        model = self.sampler.model()
+        name = model.options.typed_name(self.method) if model else self.method.name
         return (
-            f"Its gradient is sparse, but method {self.method.name!r} sends the whole table "
-            f"between nodes.{remedy}"
+            f"Its gradient is sparse, but method {name!r} sends the whole table between "
+            f"nodes.{remedy}"
         )

@@ -217,6 +217,20 @@ def test_a_table_whose_rows_become_rare_later_is_found(me: Rank) -> None:
 
 
 @on_ranks([Job(2)])
+def test_rare_rows_are_found_if_frequent_words_have_half_of_the_gradient(me: Rank) -> None:
+    table = nn.Embedding(1000, 8)
+    optimizer = torch.optim.Adam(table.parameters())
+    with scripted({1: "allreduce"}), findings() as found:
+        hvd.DistributedOptimizer(optimizer, table.named_parameters(), method="auto")
+        for step in range(6):
+            words = torch.tensor([*range(9 * step, 9 * step + 9), 999, 999, 999])
+            optimizer.zero_grad()
+            table(words).sum().backward()
+            optimizer.step()
+    assert me.rank or RARE_ROWS in found, found
+
+
+@on_ranks([Job(2)])
 def test_a_check_that_fails_rules_gossip_out(me: Rank) -> None:
     fails = mock.patch.object(DataSkew, "on_job_sample", side_effect=KeyError)
     with scripted({1: "allreduce"}), findings() as found, fails:
