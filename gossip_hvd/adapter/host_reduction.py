@@ -120,23 +120,23 @@ class HostReduction:
 
     def _use(self, span: HostSpan) -> None:
         if self._key not in span.users:
-            span.widen(self._key)
+            span.span_all_ranks(self._key)
             span.uses[self._key] += 1
             self._refusals = 0 if self._key in span.users else self._refusals + 1
         self._reductions_without = 0
         self._is_used_by_others(span)
 
     def _leave(self, span: HostSpan) -> None:
-        """Try to narrow the span at once, and then after 1, 2, 4, … reductions.
+        """Try to span only the node at once, and then after 1, 2, 4, … reductions.
 
-        Another user keeps it wide only while it trains: the program may have dropped its optimizer.
+        Another user prevents that only while it trains: the program may have dropped its optimizer.
         """
         span.users.discard(self._key)
         count = self._reductions_without
         self._reductions_without += 1
         if count.bit_count() <= 1:
             is_used = self._is_used_by_others(span)
-            span.narrow(is_needed=bool(span.users) and is_used)
+            span.span_node_only(is_needed=bool(span.users) and is_used)
 
     def _is_used_by_others(self, span: HostSpan) -> bool:
         """Return whether another model has used the span since the last call."""

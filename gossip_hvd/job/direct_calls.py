@@ -121,7 +121,7 @@ class _Watcher:
         original, ranks = getattr(library, name), self._session.node_ranks
 
         def in_horovod(root: int, number: int) -> int:
-            if not span.is_wide or number != span.node_set.process_set_id:
+            if not span.spans_all_ranks or number != span.node_set.process_set_id:
                 return root
             if not 0 <= root < len(ranks):
                 raise ValueError(f"root_rank {root} is none of the {len(ranks)} ranks of the node.")
@@ -139,7 +139,7 @@ class _Watcher:
     def _wide(self, framework: str) -> RestartedHorovod | None:
         """Return the span of a framework's Horovod, if that has been restarted with all ranks."""
         span = self._session.host_spans.get(framework)
-        return span if isinstance(span, RestartedHorovod) and span.is_wide else None
+        return span if isinstance(span, RestartedHorovod) and span.spans_all_ranks else None
 
     def _replace_function(self, library: Any, name: str, function: Any) -> None:
         function.autograph_info__ = None  # AutoGraph leaves it alone.

@@ -44,11 +44,11 @@ class HostSpan:
         self.reducing: set[str] = set()
         self.uses: Counter[str] = Counter()
 
-    def widen(self, user: str) -> None:
+    def span_all_ranks(self, user: str) -> None:
         """Add a user, unless some rank cannot span all ranks now; all ranks must call."""
         self.users.add(user)
 
-    def narrow(self, *, is_needed: bool) -> None:
+    def span_node_only(self, *, is_needed: bool) -> None:
         """Span only the node again, unless it ``is_needed`` on any rank; all ranks must call."""
 
     def begin_reduction(self, user: str) -> None:
@@ -80,7 +80,7 @@ class RestartedHorovod(HostSpan):
         restart: restarts Horovod with all ranks if given True, and else with those of the node.
 
     Attributes:
-        is_wide: whether it spans all ranks now.
+        spans_all_ranks: whether it spans all ranks now.
         is_pinned: whether code on this rank relies on Horovod's global set being the node.
         graphs: those of TensorFlow that name the node's set by its present number.
     """
@@ -97,17 +97,17 @@ class RestartedHorovod(HostSpan):
         super().__init__("Horovod", all_ranks, size)
         self._hvd, self._world, self._restart = hvd, world, restart
         self.node_set = node_set
-        self.is_wide = self.is_pinned = False
+        self.spans_all_ranks = self.is_pinned = False
         self.graphs: weakref.WeakSet[Any] = weakref.WeakSet()
 
-    def widen(self, user: str) -> None:
-        """See ``HostSpan.widen``."""
-        if self.is_wide or self._restart_unless(self.is_pinned):
+    def span_all_ranks(self, user: str) -> None:
+        """See ``HostSpan.span_all_ranks``."""
+        if self.spans_all_ranks or self._restart_unless(self.is_pinned):
             self.users.add(user)
 
-    def narrow(self, *, is_needed: bool) -> None:
-        """See ``HostSpan.narrow``."""
-        if self.is_wide and self._restart_unless(is_needed or bool(self.reducing)):
+    def span_node_only(self, *, is_needed: bool) -> None:
+        """See ``HostSpan.span_node_only``."""
+        if self.spans_all_ranks and self._restart_unless(is_needed or bool(self.reducing)):
             self.users.clear()
 
     def _restart_unless(self, objects: bool) -> bool:
@@ -116,8 +116,8 @@ class RestartedHorovod(HostSpan):
         # This is also a barrier: the first rank that stops Horovod stops it for all.
         if any(gather_values(self._world, objects, "the restart of Horovod")):
             return False
-        self._restart(not self.is_wide)
-        self.is_wide = not self.is_wide
+        self._restart(not self.spans_all_ranks)
+        self.spans_all_ranks = not self.spans_all_ranks
         return True
 
     def _has_graphs(self) -> bool:

@@ -135,8 +135,8 @@ class StepSampler:
         era: how often ranks have left ``join``, and the engine's count at the first reduction
             since. A node that has joined later has another, so its counts cannot be compared.
         all_reduces: whether a job that chooses its method had an all-reduce at the last reduction.
-        may_have_averaged: whether it had one then, or at the reduction before. Keras counts after
-            the round, and so sees a change one step early.
+        may_have_averaged: whether it had one then, or at the reduction before. Keras may count
+            after the round, and then sees a change one step early.
         hides_own_gradient: whether that all-reduce was the host library's, which leaves no node's
             own gradient to be read.
         has_finding: whether the tuner has been given a reason not to gossip.
