@@ -79,14 +79,18 @@ class Corrector(Subscriber):
         if self._doubts == DOUBTS:
             messages.warn(
                 f"lr_correction cannot tell: {self.sampler.number}",
-                f"lr_correction cannot tell how far all-reduce would move some parameters, since "
+                f"{self._name} cannot tell how far all-reduce would move some parameters, since "
                 f"{doubt}. They keep your learning rate, so their steps may be up to "
                 f"{len(self.sampler.session.cluster.nodes) ** 0.5:.1f} times shorter than with "
-                'Horovod. recipe="accurate" needs no correction.',
+                'Horovod. recipe="accurate" in place of your method needs no correction.',
                 where="job",
             )
 
     def on_error(self, error: Exception) -> None:  # noqa: D102
-        messages.warn(
-            self.topic, f"lr_correction measures no more, since it got {error!r}.", where="job"
-        )
+        text = f"{self._name} measures no more, since it got {error!r}."
+        messages.warn(self.topic, text, where="job")
+
+    @property
+    def _name(self) -> str:
+        model = self.sampler.model()
+        return model.correction_name if model else "lr_correction"

@@ -65,7 +65,7 @@ def of_rounds(
         segments: as given.
         dtypes: of the model's weights.
     """
-    needs, idle = method.needs, f"has no effect with method {method.name!r}"
+    needs, idle = method.needs, f"has no effect with method {options.typed_name(method)!r}"
     for option, why in _reasons(needs, options).items():
         if why and (value := getattr(options, option)) not in (
             getattr(EngineOptions(), option),
@@ -74,7 +74,7 @@ def of_rounds(
             # A round that a step waits for is still put off by it.
             what = idle.replace("has no effect", "saves no time") if option == "staleness" else idle
             yield f"{option} {value!r} {what}: {why}."
-    if options.wire_dtype is not None and (why := _wire(method, options.wire_dtype, dtypes)):
+    if options.wire_dtype is not None and (why := _wire(method, options.wire_dtype, dtypes, idle)):
         yield f"wire_dtype {options.wire_dtype!r} {why}."
     is_narrow = options.wire_dtype == AUTO or bool(narrow_slots(options.wire_dtype))
     if method.options().get("quantized_means") and not is_narrow:
@@ -123,10 +123,9 @@ def _reasons(needs: Needs, options: EngineOptions) -> dict[str, str]:
     }
 
 
-def _wire(method: Method, wire: str, dtypes: Collection[str]) -> str:
-    """The end of a sentence about a wire; empty if it does what it says."""
+def _wire(method: Method, wire: str, dtypes: Collection[str], idle: str) -> str:
+    """The end of a sentence about a wire, often after ``idle``; empty if it does what it says."""
     gossiped, narrow = method.needs.gossiped, narrow_slots(wire)
-    idle = f"has no effect with method {method.name!r}"
     if not gossiped:
         return f"{idle}: {_width_of_means(method)}"
     rounds = not {"float32", "float64"}.isdisjoint(dtypes)

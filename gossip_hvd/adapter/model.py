@@ -8,7 +8,6 @@ features hear of the events through a ``StepListener``.
 from __future__ import annotations
 
 import itertools
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple
@@ -23,6 +22,7 @@ from gossip_hvd.adapter.round_driver import RoundDriver
 from gossip_hvd.adapter.skipped_steps import SkippedSteps
 from gossip_hvd.adapter.step_listeners import (
     FirstRoundsReport,
+    GossipWarnings,
     JobListener,
     LastMerge,
     ReplicaDrift,
@@ -203,13 +203,27 @@ class Model:
     def cannot_correct_lr(self, optimizer: str, cause: str) -> None:
         """Warn that ``lr_correction`` has no effect with the optimizer of this name."""
         if self.corrects_lr:
-            messages.warn(
+            self.warn_of_gossip(
                 "lr_correction without effect",
-                f"lr_correction has no effect with {optimizer}, since {cause!s:.200}. If it "
-                "divides by the gradient's size, as Adam does, its steps are up to "
+                f"{self.correction_name} has no effect with {optimizer}, since {cause!s:.200}. If "
+                "it divides by the gradient's size, as Adam does, its steps are up to "
                 f"{len(self.session.cluster.nodes) ** 0.5:.1f} times shorter than with Horovod.",
-                where="rank_0",
             )
+
+    @property
+    def correction_name(self) -> str:
+        """What messages call ``lr_correction``, which ``method="auto"`` turns on by itself."""
+        is_implied = self.options.is_auto_method
+        return "the correction of gossip's learning rate" if is_implied else "lr_correction"
+
+    def warn_of_gossip(self, topic: str, text: str, *, once: bool = False) -> None:
+        """On rank 0, give a warning that concerns only gossip; ``method="auto"`` waits for that."""
+        if not self.options.is_auto_method:
+            messages.warn(topic, text, where="rank_0", once=once)
+            return
+        if GossipWarnings not in self.listeners:
+            self.listeners.add(GossipWarnings())
+        self.listeners[GossipWarnings].texts[topic] = text
 
     @property
     def batch_bytes(self) -> int:
@@ -274,7 +288,8 @@ class Model:
         if self.callbacks.allows_background_round is not None:
             self._skipped_steps = SkippedSteps(self, self.callbacks.allows_background_round)
         if not (self.session.world.rank or self.engine.alone):
-            self.listeners.add(FirstRoundsReport())
+            if not self.options.is_auto_method:  # That reports the times of its steps instead.
+                self.listeners.add(FirstRoundsReport())
             self.factory.warn_of_options(layout, delegated=self.delegated)
 
     # The events of a step, in their order ------------------------------------------------------
@@ -332,8 +347,6 @@ class Model:
         if self.delegated:
             return
         self.skipped = 0
-        for listener in self.listeners:
-            listener.before_step(self)
         if self.engine.defers:
             with self.first_meeting.mixing(self.engine, of_step=True):
                 self.engine.commit()
@@ -402,8 +415,8 @@ class Model:
                 f"rank {self.session.world.rank}: {WITHOUT_STEP} gradient reductions and no "
                 "optimizer.step(): what other nodes have sent waits for the next step, which "
                 "changes the weights. If another optimizer steps with these gradients, as in "
-                'ZeRO, they are averaged within a node only; recipe="accurate" averages them '
-                "over all ranks.",
+                'ZeRO, gossip averages them within a node only; recipe="accurate" in place of your '
+                "method averages them over all ranks.",
             )
         return True
 
@@ -485,8 +498,8 @@ class Model:
             )
         self.reclaim()
         self.callbacks.before_rounds()
-        number, since = self.engine.number, time.monotonic()
+        number = self.engine.number
         self.driver.run(self.engine, steps, self.session.world.rank)
         for listener in self.listeners:
-            listener.after_rounds(self, since, has_advanced=self.engine.number > number)
+            listener.after_rounds(self, has_advanced=self.engine.number > number)
         self.callbacks.after_rounds()

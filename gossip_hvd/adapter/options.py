@@ -18,7 +18,7 @@ from gossip_hvd.engine.arithmetic.chunks import wire_dtypes
 from gossip_hvd.engine.flights.backward import why_it_blocks
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.job.first_lines import Start
-from gossip_hvd.methods import Crossover, Method, method_of
+from gossip_hvd.methods import METHODS, Crossover, Method, method_of
 from gossip_hvd.methods.drift_correction import DriftCorrection, require_no_staleness
 from gossip_hvd.methods.plan import BACKWARD, LONGEST, PAPERS, TIMINGS
 from gossip_hvd.methods.recipes import AUTO, RECIPES, take_recipe
@@ -28,6 +28,7 @@ from gossip_hvd.tuning.config import open_options
 from gossip_hvd.tuning.steps_needed import DRIFT_CORRECTION_PAYS
 
 PROGRESS = ("auto", "thread", "hooks")
+QUANTIZER_OPTIONS = ("bits", "normalize", "levels")
 FEWEST_ASKS = 4
 PIECE, CHUNK = 1 << 18, 1 << 22
 WIRE_DTYPES = (None, *(name for name, codec in CODECS.items() if codec.gossips))
@@ -36,7 +37,6 @@ NOTHING_TO_CHOOSE = (
     "recipe='auto' has no effect: this method and the options beside it leave neither timing nor "
     "wire_dtype nor segments to choose."
 )
-BEGINS_WITH_ALL_REDUCE = "Until it has measured a faster way, it averages gradients exactly."
 
 Timing = Literal["backward", "blocking", "delayed", "auto", "atc", "awc"]
 RecipeName = Literal["auto", "accurate", "decentralized", "sparse"]
@@ -204,6 +204,10 @@ class EngineOptions:
         pays = self.drift_correction or nodes >= DRIFT_CORRECTION_PAYS
         return self.drift_rules if pays else DriftCorrection()
 
+    def typed_name(self, method: Method) -> str:
+        """Return the name by which messages call the job's method: the one that the user knows."""
+        return AUTO if self.is_auto_method else method.name
+
     def over(self, hosts: int) -> EngineOptions:
         """The same options: none depends on the number of hosts; for older programs."""
         return self
@@ -275,7 +279,7 @@ def choose(
     loud = not is_named or bool(reason and not default)
     note = _fewer_bits(chosen, common.timing, recipe if bits is None else None)
     if common.is_auto_method:
-        return chosen, common, Start(AUTO, AUTO, "", is_named, False, BEGINS_WITH_ALL_REDUCE)
+        return chosen, common, Start(AUTO, AUTO, "", is_named, False)
     if recipe == AUTO and not (AUTO in (common.timing, common.wire_dtype) or common.auto_segments):
         loud, note = True, NOTHING_TO_CHOOSE
     return chosen, common, Start(chosen.name, common.timing, reason, is_named, loud, note)
@@ -306,8 +310,15 @@ def _for_auto_method(common: EngineOptions, others: Mapping[str, Any]) -> Engine
     Raises:
         ConfigError: for ``staleness``, and for ``others``, which would be a method's own options.
     """
-    if others:
-        raise unknown("option of method 'auto'", next(iter(others)), EngineOptions.names())
+    of_methods = {one.name for kind in METHODS.values() for one in fields(kind)}
+    for name, value in others.items():
+        if name not in of_methods:
+            raise unknown("option of method 'auto'", name, EngineOptions.names())
+        owner = "recipe='accurate'" if name in QUANTIZER_OPTIONS else "a method that has it"
+        raise ConfigError(
+            f"{name}={value!r} is no option of method 'auto', which chooses the method itself. "
+            f"Leave it out, or pass it with {owner} in place of method='auto'."
+        )
     if common.staleness:
         raise ConfigError(
             f"staleness={common.staleness} does not fit method 'auto', whose all-reduce waits for "

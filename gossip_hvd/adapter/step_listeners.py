@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, TypeVar, cast
 
+from gossip_hvd import messages
 from gossip_hvd.adapter.broadcasts import Broadcasts
 from gossip_hvd.adapter.checks.one_model import MergedWeights, forget_merges
 from gossip_hvd.adapter.first_rounds import FirstRounds
@@ -21,14 +22,8 @@ class StepListener:
     def reduced(self, model: Model) -> None:
         """The node has averaged its gradients, and their round has not begun."""
 
-    def before_step(self, model: Model) -> None:
-        """The optimizer is about to step."""
-
-    def after_rounds(self, model: Model, since: float, *, has_advanced: bool) -> None:
-        """An operation that began at the monotonic time ``since`` has ended.
-
-        ``has_advanced`` says whether it has started a round.
-        """
+    def after_rounds(self, model: Model, *, has_advanced: bool) -> None:
+        """An operation has ended; ``has_advanced`` says whether it has started a round."""
 
 
 Listener = TypeVar("Listener", bound=StepListener)
@@ -70,7 +65,7 @@ class JobListener(StepListener):
             status.count_step(model.number)
         model.session.service(Broadcasts).replaced_by = None
 
-    def after_rounds(self, model: Model, since: float, *, has_advanced: bool) -> None:
+    def after_rounds(self, model: Model, *, has_advanced: bool) -> None:
         """Let an observation read the engine's records."""
         if model.session.observation is not None:
             model.session.observation.ran(model.engine)
@@ -92,7 +87,7 @@ class ReplicaDrift(StepListener):
     def __init__(self, merging: str) -> None:
         self.merging = merging
 
-    def after_rounds(self, model: Model, since: float, *, has_advanced: bool) -> None:
+    def after_rounds(self, model: Model, *, has_advanced: bool) -> None:
         """Mark the replicas as different, unless the method keeps them equal or never mixes."""
         if has_advanced and model.present_method.needs.drifts:
             model.session.replicas.mark_apart(self.merging)
@@ -113,20 +108,35 @@ class StartCheck(StepListener):
         self._compare(model.engine.number)
 
 
+class GossipWarnings(StepListener):
+    """Keeps warnings that concern only gossip, until a job with ``method="auto"`` gossips.
+
+    Attributes:
+        texts: by topic.
+    """
+
+    def __init__(self) -> None:
+        self.texts: dict[str, str] = {}
+
+    def reduced(self, model: Model) -> None:
+        """Give them on rank 0 in the first step of gossip."""
+        if not model.present_method.needs.replicated:
+            model.listeners.remove(GossipWarnings)
+            for topic, text in self.texts.items():
+                text = f"method='auto' has begun to gossip, and {text}"
+                messages.warn(topic, text, where="rank_0", once=True)
+
+
 class FirstRoundsReport(StepListener):
-    """Tells the user on rank 0 how the first rounds went, and then removes itself."""
+    """Tells the user on rank 0 how many bytes a step sends, and then removes itself."""
 
     def __init__(self) -> None:
         self._rounds = FirstRounds()
 
-    def before_step(self, model: Model) -> None:
-        """Count the step."""
-        self._rounds.stepping(model.engine)
-
-    def after_rounds(self, model: Model, since: float, *, has_advanced: bool) -> None:
-        """Note the wait, and report as soon as there were enough rounds."""
+    def after_rounds(self, model: Model, *, has_advanced: bool) -> None:
+        """Report as soon as there were enough rounds."""
         models = len(model.session.watch.activity.recorders)
-        sentence = self._rounds.waited(model.engine, since, models)
+        sentence = self._rounds.sentence(model.engine, models)
         if sentence and not model.skipped:
             tell_first_rounds(sentence)
             model.listeners.remove(FirstRoundsReport)

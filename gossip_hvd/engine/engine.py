@@ -167,6 +167,7 @@ class Engine:
         """
         self._changes.before_step()
         self.replicas.count_step()
+        self.tuner.steps.note(self.reductions)
         for action in self.scheduler.actions("before_step"):
             self._apply_action(action)
         self.ctx.values.place_arrays()

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from gossip_hvd import messages
 from gossip_hvd.advice import either, name_of
 from gossip_hvd.methods.plan import plain_name
+from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.rendezvous.run_folder import current_run
 
 TIMING_EFFECTS = {
@@ -16,6 +17,9 @@ TIMING_EFFECTS = {
     "auto": "The job times its steps to choose how they exchange",
 }
 """What the first line of a run says of each timing."""
+
+AUTO_METHOD_EFFECT = "It averages gradients exactly, until it has measured a faster way"
+"""What it says in their place for ``method="auto"``."""
 
 OWN_WEIGHTS = "Each node has its own weights, unlike with method='allreduce'. Try method='auto'."
 """What the first line adds for a script that has chosen no method."""
@@ -73,7 +77,7 @@ class Start(NamedTuple):
         """Name method and timing on rank 0, for the job's first optimizer on several nodes."""
         if nodes == 1 or (current_run() and self.chosen):  # ``run`` names the method itself.
             return
-        how = TIMING_EFFECTS[plain_name(self.timing)]
+        how = AUTO_METHOD_EFFECT if self.method == AUTO else TIMING_EFFECTS[plain_name(self.timing)]
         sentences = (
             f"training starts on {nodes} nodes with method {self.method!r}.",
             f"{how}, since {self.reason}." if self.reason else f"{how}.",

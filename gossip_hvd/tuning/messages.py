@@ -36,8 +36,8 @@ class MeasuredChoice:
         gossips: whether the nodes' weights differ under it.
         arguments: of ``DistributedOptimizer`` that make the same choice without trials, as text;
             empty for the host library, which the script has without gossip_hvd.
-        since: the number of the first round since which it has run without a break.
-        step: the seconds of a step with it.
+        since: how many steps the optimizer had taken when it began to run without a break.
+        step: the seconds of an optimizer's step with it.
         baseline: the exchange with which the job has begun, such as ``"Horovod's all-reduce"``.
         baseline_step: the seconds of a step with that; None if times have changed since.
         trial_seconds: what the trials that have failed have cost so far, as an estimate.
@@ -136,7 +136,7 @@ def needs_sparse(config: ExchangeConfig, steps: RecentSteps, nodes: int) -> bool
 def changed_ratio(before: str, after: str, probe: LinkProbe, number: int) -> str:
     """Say why the sparse recipe has another ratio from that step on."""
     return (
-        f"auto has chosen {after} from step {number} on: a step computes for "
+        f"the job has chosen {after} from step {number} on: a step computes for "
         f"{probe.compute:.3g} s, and at {before} its bytes took {max(0.0, probe.transfer):.3g} s."
     )
 

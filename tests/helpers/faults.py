@@ -33,7 +33,7 @@ AWC = "options={'timing': 'awc'}"
 
 UNSAID = (
     r"^fault at [0-9.]+\s*gossip_hvd: training starts on 2 nodes [^\n]*\s*"
-    r"(gossip_hvd: each node sends .* of the exchange\.\s*)?$"
+    r"(gossip_hvd: each node sends .* in a step\.\s*)?$"
 )
 """The output if the launcher itself receives the signal: no process prints a reason."""
 

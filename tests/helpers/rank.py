@@ -22,6 +22,7 @@ from typing import Any
 from unittest import mock
 
 import numpy as np
+from auto_wording import judging_lines_of_auto
 from ranks import ADAPTERS, PATIENCE, Job
 from repeats import Case, half
 from which_keras import KERAS
@@ -159,8 +160,9 @@ def run(entry: dict[str, Any], comm: Any, folder: Path) -> str:
             importlib.import_module(ADAPTERS[job.adapter][0]).init(
                 horovod_scope=job.scope, node_size=job.node_size, sites=job.sites
             )
-        test.body(Rank(job, comm, folder, entry["has_twin"]))
-        session.shutdown()
+        with judging_lines_of_auto():
+            test.body(Rank(job, comm, folder, entry["has_twin"]))
+            session.shutdown()
     except BaseException:
         return traceback.format_exc()
     finally:

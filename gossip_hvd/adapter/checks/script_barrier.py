@@ -174,7 +174,7 @@ class ScriptBarrier(Check):
         for delayed in sorted({is_delayed, can_delay}):  # the present timing first
             without = _replayed_step(engine, numbers, of_nodes, delayed=delayed)
             if (gain := min(waited, with_barrier - without)) >= least_gain:
-                must_delay = delayed and not is_delayed
+                must_delay = delayed and not (is_delayed or self.sampler.chooses_method)
                 return _warning(report["lines"], step, waited, gain, must_delay=must_delay)
         return ""
 

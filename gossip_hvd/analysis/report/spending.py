@@ -8,7 +8,7 @@ from typing import Any
 
 from gossip_hvd.analysis.report.times import RankTimes
 from gossip_hvd.compression.codec import CODECS
-from gossip_hvd.engine.flights.backward import why_it_blocks
+from gossip_hvd.engine.flights.backward import MIN_PREDICTED, why_it_blocks
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.crossover import Crossover
 from gossip_hvd.methods.plan import BACKWARD, plain_name
@@ -100,7 +100,7 @@ def missed_overlap(model: Mapping[str, Any], ranks: Sequence[RankTimes]) -> str:
         return (
             "No message travelled during backward: steps are not predicted if the loop changes "
             "weights, single gradients or the learning rate between backward and step, or if "
-            "the model is smaller than 128 KiB."
+            f"the model is smaller than {MIN_PREDICTED >> 10} KiB."
         )
     return ""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from gossip_hvd.engine.autotune.optimizer_steps import OptimizerSteps
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import BACKWARD, BLOCKING
@@ -14,6 +15,9 @@ from gossip_hvd.tuning.messages import MeasuredChoice
 from gossip_hvd.tuning.policy import PolicyState, Review
 from gossip_hvd.tuning.steps_needed import OptimizerKind
 
+MOST_LINES = 2
+"""After so many results, ``method="auto"`` prints only findings, and changes to or from gossip."""
+
 
 class Announcer:
     """Puts the policy's results into words, for one model.
@@ -23,17 +27,25 @@ class Announcer:
         typed: the options by which the program has asked for trials, as text.
         host: the name of the host library.
         say: is told each line.
+        steps: of the optimizer, to which all figures refer.
 
     Attributes:
         choice: the last result; None before the first.
         against_gossip, against_bits: the causes of findings that the user has yet to be told.
     """
 
-    def __init__(self, method: Method, typed: str, host: str, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        method: Method,
+        typed: str,
+        host: str,
+        say: Callable[[str], None],
+        steps: OptimizerSteps,
+    ) -> None:
         self._method, self._typed, self._host, self._say = method, typed, host, say
         self.choice: MeasuredChoice | None = None
         self.against_gossip = self.against_bits = ""
-        self._has_named_sparse = False
+        self._steps, self._lines, self._has_named_sparse = steps, 0, False
 
     def announce(
         self, state: PolicyState, review: Review, rounds: RoundRunner, since: int, *, overlaps: bool
@@ -50,25 +62,31 @@ class Announcer:
         kept, ruled_out = state.kept, review.evidence.ruled_out
         baseline = next(one for one in state.candidates if one.method not in ruled_out)
         arguments = self._arguments(kept, review, rounds, overlaps=overlaps)
+        rounds_in_step = self._steps.rounds_in_one
+        since //= rounds_in_step
         if kept not in state.timings:
             exchange = self._in_words(kept, rounds.method)
             self._say(messages.changed_without_trial(exchange, arguments, self._typed, since))
             return
         before, estimates = self.choice, Estimates(review.job, state.timings)
+        seconds = {one: rounds_in_step * estimates.step(one) for one in state.timings}
         choice = self.choice = MeasuredChoice(
             exchange=self._in_words(kept, self._method),
             gossips=not rounds.method.needs.replicated,
             arguments=arguments,
             since=since,
-            step=estimates.step(kept),
+            step=seconds[kept],
             baseline=self._in_words(baseline, self._method),
-            baseline_step=estimates.step(baseline) if baseline in state.timings else None,
+            baseline_step=seconds.get(baseline),
             trial_seconds=state.lost,
         )
         has_gossiped = before is not None and before.gossips
         is_gossip_relevant = state.wants_gossip or has_gossiped
         causes = [] if choice.gossips else self._causes(review, is_relevant=is_gossip_relevant)
-        if causes or before is None or before.exchange != choice.exchange:
+        is_new = before is None or before.exchange != choice.exchange
+        may_be_minor = self._lines < MOST_LINES or not review.job.chooses_method
+        if causes or (is_new and (may_be_minor or choice.gossips != has_gossiped)):
+            self._lines += 1
             self._say(" ".join([messages.announcement(choice, before, self._typed), *causes]))
         is_too_slow = messages.needs_sparse(kept, state.timings[kept], review.job.nodes)
         if is_too_slow and not self._has_named_sparse:

@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 from gossip_hvd.engine.autotune import saved_choice
 from gossip_hvd.engine.autotune.announcer import Announcer
 from gossip_hvd.engine.autotune.model_group import JobTuners
+from gossip_hvd.engine.autotune.optimizer_steps import OptimizerSteps
 from gossip_hvd.engine.autotune.ratio_tuner import RatioTuner
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
 from gossip_hvd.engine.autotune.step_window import StepWindow
@@ -134,6 +135,7 @@ class Tuner:
 
     Attributes:
         rounds: the engine's, from ``restart`` on.
+        steps: of the optimizer.
         state: the policy's, from ``restart`` on, and only with ``auto``.
         overlaps_only_if_auto: whether this optimizer would block under ``timing="backward"``.
         is_out_of_data: whether this rank only follows the steps of others, as in ``join``.
@@ -158,6 +160,7 @@ class Tuner:
         self._auto, self._ratio, self.optimizer = auto, ratio, optimizer
         self._job, self.timer = job or JobTuners(), timer or RoundTimer()
         self._job.add(self)
+        self.steps = OptimizerSteps()
         self._evidence = self._reviewed = Evidence()  # this rank's; all ranks' at the last decision
         self._gossips = self._has_chosen = False
         self._lost = 0.0
@@ -165,7 +168,7 @@ class Tuner:
         if auto is not None:
             self._host = auto.host() if auto.asked.method else None
             host = self._host.name if self._host else ""
-            self._announcer = Announcer(auto.method, auto.typed, host, auto.say)
+            self._announcer = Announcer(auto.method, auto.typed, host, auto.say, self.steps)
 
     # What other code asks ----------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 import traceback
 from collections.abc import Callable, Iterable
+from types import FrameType
 from typing import Any
 
 from gossip_hvd.adapter.registry import running
@@ -47,11 +48,25 @@ def _saving(list_objects: Callable[[], Iterable[Any]]) -> None:
             training.checks.saves.saved(line, "hvd.average_parameters(model)")
 
 
+def calling_callback() -> str:
+    """Return the class of the Keras callback by which the program uses the model; else empty."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if not _is_in_library(frame):
+            break
+        if frame.f_code.co_name.startswith("on_") and ".callbacks" in frame.f_globals["__name__"]:
+            return type(frame.f_locals.get("self")).__name__
+    return ""
+
+
+def _is_in_library(frame: FrameType) -> bool:
+    return frame.f_globals.get("__name__", "").partition(".")[0] in (*WRITERS, "contextlib")
+
+
 def _line_that_saves() -> str:
     """Return the program's file and line that save; empty if it only copies the model."""
     for frame, line in traceback.walk_stack(sys._getframe()):
         if frame.f_code.co_name in COPYING:
             break
-        if frame.f_globals.get("__name__", "").partition(".")[0] not in (*WRITERS, "contextlib"):
+        if not _is_in_library(frame):
             return f"{frame.f_code.co_filename}:{line}"
     return ""

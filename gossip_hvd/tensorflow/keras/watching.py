@@ -46,7 +46,11 @@ from gossip_hvd.tensorflow.keras.layers import (
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.process_group import ignore_process_group, leave_process_group
 from gossip_hvd.tensorflow.keras.saved_arguments import store_in_keras_files, store_in_legacy_files
-from gossip_hvd.tensorflow.keras.saved_replica import saving_checkpoint, saving_layer
+from gossip_hvd.tensorflow.keras.saved_replica import (
+    calling_callback,
+    saving_checkpoint,
+    saving_layer,
+)
 from gossip_hvd.tensorflow.keras.scored import with_scored_weights
 from gossip_hvd.tensorflow.keras.steps import outside_the_trace
 from gossip_hvd.tensorflow.keras.train_function import forget_train_function
@@ -99,7 +103,7 @@ def _watch(version: Keras3) -> None:
     if hasattr(model.fit, "_gossip_hvd"):
         return
     for name in USES:
-        _wrap(model, name, before=functools.partial(_notice, f"model.{name} was called"))
+        _wrap(model, name, before=functools.partial(_notice, name))
     for name in ("save", "save_weights", "save_own_variables"):  # ``save_model`` calls the last.
         _wrap(model, name, before=saving_layer)
     trainer = next(base for base in model.__mro__ if "fit" in vars(base))
@@ -241,13 +245,17 @@ def _gossip_of(model: Any) -> Any:
 
 
 @diagnosing("whether the replicas are merged")
-def _notice(what: str, model: Any, *args: Any, **kwargs: Any) -> None:
+def _notice(method: str, model: Any, *args: Any, **kwargs: Any) -> None:
     """Tell the user once that only one replica is used, if the replicas have not been merged."""
     # During fit every replica is validated on its own; that is no mistake.
     if kwargs.get("_use_cached_eval_dataset"):
         return
     gossip = _gossip_of(model)
     if gossip is not None and not gossip.merged:
+        callback = calling_callback()
+        what = f"{callback} has used the model" if callback else f"model.{method} was called"
+        if callback and method.startswith("save"):
+            what = f"{callback} has saved the model"
         training_of(gossip).model.session.replicas.warn_of_use(what, merge_advice(model))
 
 

@@ -95,9 +95,11 @@ def test_method_auto_implies_the_recipe_and_the_correction(monkeypatch):
 @pytest.mark.parametrize(
     ("beside", "words"),
     [
-        ({"bits": 4}, "option of method 'auto'"),
+        ({"bits": 4}, "with recipe='accurate' in place of method='auto'"),
+        ({"period": 4}, "with a method that has it in place of method='auto'"),
+        ({"timming": "delayed"}, "did you mean 'timing'"),
         ({"timing": "delayed", "staleness": 1}, "staleness=1 does not fit"),
-        ({"recipe": "accurate"}, "a recipe chooses the method"),
+        ({"recipe": "accurate"}, "pass it in place of method='auto'"),
     ],
 )
 def test_method_auto_refuses_what_belongs_to_one_method(beside, words):

@@ -4,50 +4,18 @@ from __future__ import annotations
 
 import logging
 import sys
-import time
+from unittest import mock
 
 import numpy as np
 import pytest
 
 from gossip_hvd import messages
-from gossip_hvd.adapter.first_rounds import ROUNDS, FirstRounds, hidden
+from gossip_hvd.adapter.first_rounds import ROUNDS, FirstRounds
 from gossip_hvd.engine.saving.state import begin_at
-from gossip_hvd.failures.events import Event
 from gossip_hvd.job.first_lines import tell_first_rounds
 from gossip_hvd.methods import Crossover, LocalSGD, Method
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.tuning.policy import TRIAL
-
-
-def events(*found: tuple[float, str, int, int]) -> list[Event]:
-    return [Event(time, what, flight, 0, 0, peer) for time, what, flight, peer in found]
-
-
-def test_the_time_without_waiting_counts_as_hidden() -> None:
-    seen = events(
-        *((0.0, "received", 0, 1), (1.0, "post", 1, -1), (4.0, "received", 1, 1)),
-        *((5.0, "received", 1, 3), (6.0, "post", 2, -1)),
-    )
-    assert hidden(seen, [3], [(0.5, 1.0), (3.0, 9.0)]) == pytest.approx(2 / 3)
-    assert hidden(seen, [3], []) == 1
-    assert hidden(seen, [3], [(0.0, 9.0)]) == 0
-    assert hidden(seen[:1], [3], []) is None
-
-
-def test_during_backward_only_the_time_of_chunks_that_are_ready_counts() -> None:
-    def round_(*chunks: tuple[float, float]) -> list[Event]:
-        found = [Event(0.0, "post", 1, 0)]
-        for chunk, (ready, received) in enumerate(chunks):
-            found += [
-                Event(ready, "ready", 1, 0, chunk),
-                Event(received, "received", 1, 0, chunk, 1),
-            ]
-        return sorted(found)
-
-    step = [(10.0, 20.0)]
-    assert hidden(round_((10.0, 11.0), (10.0, 12.0)), [], step) == 0, "nothing was predicted"
-    assert hidden(round_((1.0, 2.0), (10.0, 11.0)), [], step) == 0.5
-    assert hidden(round_((1.0, 7.0), (2.0, 11.0)), [], step) == 0.9
 
 
 @pytest.mark.parametrize(
@@ -60,13 +28,10 @@ def test_the_line_comes_after_the_first_rounds_with_an_exchange(
     sim = Simulation.of_vector(4, method, 1 << 18)
     first, lines = FirstRounds(), []
     for _ in range(rounds):
-        since = time.monotonic()
         sim.step(lambda node, weights: np.add(weights, 1, out=weights))
-        lines.append(first.waited(sim.engines[0], since))
+        lines.append(first.sentence(sim.engines[0]))
     assert lines[:-1] == [None] * (rounds - 1)
     assert f"each node sends {sent} in a step" in str(lines[-1])
-    assert "hides" not in str(lines[-1])
-    assert "timing" not in str(lines[-1])
 
 
 @pytest.mark.parametrize(("wire_dtype", "sent"), [("float16", "200 KB"), ("int8", "102 KB")])
@@ -76,7 +41,7 @@ def test_the_line_counts_only_rounds_with_the_bits_that_auto_has_chosen(wire_dty
         sim.step(lambda node, weights: np.add(weights, 1, out=weights))
         for engine in sim.engines if done == TRIAL else ():
             engine.rounds.retime(engine.method, engine.timing, wire_dtype)
-        line = first.waited(sim.engines[0], time.monotonic())
+        line = first.sentence(sim.engines[0])
     assert f"each node sends {sent} in a step" in str(line)
 
 
@@ -86,7 +51,7 @@ def test_the_line_waits_for_enough_rounds_with_the_timing_that_auto_has_chosen()
         sim.step(lambda node, weights: np.add(weights, 1, out=weights))
         for engine in sim.engines if done == TRIAL else ():
             engine.rounds.retime(engine.method, "awc", None)
-        lines.append(first.waited(sim.engines[0], time.monotonic()))
+        lines.append(first.sentence(sim.engines[0]))
     assert lines[-1]
     assert not any(lines[:-1])
 
@@ -100,18 +65,19 @@ def test_the_bytes_are_those_of_a_usual_step_on_a_narrow_wire(timing: str, start
     first, line = FirstRounds(), None
     for _ in range(ROUNDS + 1):
         sim.step()
-        line = line or first.waited(sim.engines[0], time.monotonic())
+        line = line or first.sentence(sim.engines[0])
     assert 85 < float(str(line).split("sends ")[1].split(" KB")[0]) < 120
-    assert ("computation hides" in str(line)) == (timing == "awc")
 
 
 def test_the_bytes_are_those_of_all_rounds_of_a_step() -> None:
     sim, first = Simulation.of_vector(2, Crossover(), 100_000), FirstRounds()
+    engine = sim.engines[0]
     for number in range(ROUNDS):
+        with mock.patch.object(engine.tuner.steps, "note"):
+            sim.step()
         if number in (1, 5, 7, 9):  # The second step is skipped.
-            first.stepping(sim.engines[0])
-        sim.step()
-        line = first.waited(sim.engines[0], time.monotonic())
+            engine.tuner.steps.note(engine.reductions)
+        line = first.sentence(engine)
     assert "sends 800 KB in a step" in str(line)
 
 
@@ -155,5 +121,5 @@ def test_the_line_says_that_its_bytes_are_those_of_one_of_several_optimizers():
     sim, first = Simulation.of_vector(2, Crossover(), 100_000), FirstRounds()
     for _ in range(ROUNDS):
         sim.step(lambda node, weights: np.add(weights, 1, out=weights))
-        line = first.waited(sim.engines[0], time.monotonic(), models=2)
+        line = first.sentence(sim.engines[0], models=2)
     assert line == "each node sends 400 KB in a step of one of its 2 optimizers."

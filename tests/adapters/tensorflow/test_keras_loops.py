@@ -191,7 +191,7 @@ def test_one_line_if_unmerged_replicas_are_used(me: Rank) -> None:
         found = [line for line in log.lines if "have not been merged" in line]
     assert len(found) == (1 if me.rank == 0 else 0)
     if found:
-        assert "model.save_weights" in found[0]
+        assert "ModelCheckpoint has saved the model" in found[0]
         assert "LambdaCallback(on_epoch_end=" in found[0]
     me.settle()
 

@@ -332,7 +332,7 @@ def test_the_merge_also_gives_all_ranks_the_largest_loss_scale(me: Rank) -> None
 @on_ranks([Job(2)])
 def test_replicas_that_part_for_an_unknown_reason_are_merged_with_a_warning(me: Rank) -> None:
     without_checks = mock.patch.dict(os.environ, GOSSIP_HVD_CHECKS="off")
-    with scripted({}), without_checks, warned(me, "still had different weights", "auto has merged"):
+    with scripted({}), without_checks, warned(me, "still had different weights", "has merged"):
         script = Script(me)
         script.train(PERIOD - 1)
         with torch.no_grad():

@@ -46,10 +46,7 @@ def test_listeners_hear_a_step_in_their_order(me: Rank) -> None:
         def reduced(self, model):
             heard.append("reduced")
 
-        def before_step(self, model):
-            heard.append("before_step")
-
-        def after_rounds(self, model, since, *, has_advanced):
+        def after_rounds(self, model, *, has_advanced):
             if has_advanced:
                 heard.append("round")
 
@@ -59,7 +56,7 @@ def test_listeners_hear_a_step_in_their_order(me: Rank) -> None:
     listeners.add(Counting())
     step(weights, optimizer)
     step(weights, optimizer)
-    assert heard == [0, *["reduced", "before_step", "round"] * 2]
+    assert heard == [0, *["reduced", "round"] * 2]
     assert StartCheck not in listeners
 
 

@@ -17,7 +17,6 @@ from scripted import scripted
 from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.adapter import step_listeners
 from gossip_hvd.adapter.host_reduction import MOST_REFUSALS, Devices
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
@@ -122,27 +121,10 @@ def test_it_trains_as_one_process_with_the_scripts_arguments(me: Rank) -> None:
 
 
 @on_ranks([Job(2)])
-def test_the_bytes_that_the_job_names_are_those_of_its_present_method(me: Rank) -> None:
-    schedule = {0: "host", 2: "host-fp16", 3: "allreduce", 6: "accurate-4"}
-    with scripted(schedule), mock.patch.object(step_listeners, "tell_first_rounds") as told:
+def test_the_bytes_that_the_job_counts_include_those_of_horovod(me: Rank) -> None:
+    with scripted({0: "host", 2: "host-fp16"}):
         run = Run(me).train(3)
-        assert run.gossip.bytes_sent == 2.5 * run.gossip.layout.nbytes
-        before = run.train(16).gossip.bytes_sent
-        in_four_bits = run.train(1).gossip.bytes_sent - before
-    if me.rank == 0:
-        named = float(told.call_args.args[0].split("sends ")[1].split(" KB")[0])
-        assert named == pytest.approx(in_four_bits / 1000, rel=0.1)
-
-
-@on_ranks([Job(2)])
-def test_the_bytes_of_merges_are_not_named_as_those_of_horovods_steps(me: Rank) -> None:
-    with scripted({0: "host"}), mock.patch.object(step_listeners, "tell_first_rounds") as told:
-        run = Run(me)
-        for _ in range(3):
-            run.train(6).model.layers[0].bias.data += me.rank
-            run.gossip.average_parameters()
-        run.train(1)
-    assert not told.called
+    assert run.gossip.bytes_sent == 2.5 * run.gossip.layout.nbytes
 
 
 @on_ranks([Job(2)])

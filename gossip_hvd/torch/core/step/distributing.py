@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 import torch
 
 from gossip_hvd import messages
+from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.options import choose
 from gossip_hvd.advice import advise_for_attach, either
 from gossip_hvd.buffer.blocks import Segments
@@ -18,7 +19,6 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.collector import collector_paused
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
-from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.torch.core.checks.unattached import stop_watching
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.torch.core.operations import dtensors
@@ -50,16 +50,17 @@ def distribute(
     chosen, engine, start = choose(
         method, options, partial(blocks, options.get("timing")), segments
     )
-    _refuse_searches(optimizer, chosen, current.scope, len(current.cluster.nodes))
+    _refuse_searches(optimizer, chosen, start.method, current.scope, len(current.cluster.nodes))
     _refuse_ascent(optimizer, chosen)
     with collector_paused():
         gossip = front(
             current, optimizer, named, reduction, engine, chosen, segments, offered, weight_copies
         )
     if not gossip._model.factory.facts.is_linear:
-        _warn_of_uneven_nodes(current.cluster, chosen)
+        _warn_of_uneven_nodes(gossip._model)
     start.announce(len(current.cluster.nodes))
-    if start.timing == "auto" and not why_it_blocks(chosen) and (why := blocks("auto", chosen)):
+    chooses_timing = start.timing == "auto" and not engine.is_auto_method
+    if chooses_timing and not why_it_blocks(chosen) and (why := blocks("auto", chosen)):
         tell_why_no_overlap(why, len(current.cluster.nodes))
     return gossip
 
@@ -71,20 +72,20 @@ def tell_why_no_overlap(reason: str, nodes: int) -> None:
         messages.inform(f"no overlap: {reason}", text, where="rank_0", once=True)
 
 
-def _warn_of_uneven_nodes(cluster: Cluster, method: Method) -> None:
+def _warn_of_uneven_nodes(model: Model) -> None:
     """Warn that nodes of different sizes count the same with an optimizer such as Adam.
 
     Their gradients are scaled by their sizes, which has no effect on optimizers that divide by the
     size of the gradient. With sites, and with all-reduce, every rank counts the same.
     """
+    cluster, method = model.session.cluster, model.method
     if len(set(cluster.node_sizes)) > 1 and not cluster.shares and not method.needs.replicated:
         ranks = [len(node) for node in cluster.nodes]
-        messages.warn(
+        model.warn_of_gossip(
             "uneven nodes",
             f"the nodes have between {min(ranks)} and {max(ranks)} ranks. With this optimizer each "
             "node counts the same in the result, whatever its number of ranks; with SGD each rank "
             "does.",
-            where="rank_0",
             once=True,
         )
 
@@ -160,7 +161,7 @@ def _once(named: Iterable[Named]) -> list[Named]:
 
 
 def _refuse_searches(
-    optimizer: torch.optim.Optimizer, method: Method, scope: str, nodes: int
+    optimizer: torch.optim.Optimizer, method: Method, name: str, scope: str, nodes: int
 ) -> None:
     """Raise for an optimizer that evaluates its closure as often as it likes in one step.
 
@@ -176,7 +177,7 @@ def _refuse_searches(
             attach="with one node, and with method='none'",
         )
         raise ConfigError(
-            f"method {method.name!r} with LBFGS, which evaluates its closure several times in one "
+            f"method {name!r} with LBFGS, which evaluates its closure several times in one "
             "step: nodes would not make equally many evaluations, and their rounds would not "
             f"meet. It works {working}."
         )
