@@ -28,6 +28,9 @@ from benchmarks.papers.time_to_loss import TimeToLoss, time_to_loss
 from benchmarks.studies.claims import Interval
 from tools.tables import Tables, markdown
 
+HOST_CHOICES = {"host": "Horovod's all-reduce", "host-fp16": "Horovod's all-reduce in fp16"}
+"""The stored choices that no option names."""
+
 
 class Outcome(NamedTuple):
     """What a kind needs for Horovod's loss; if no run has reached it, the longest run's figures.
@@ -100,7 +103,7 @@ def loss_gap(runs: Runs, entrant: str, kind: str) -> str:
 def last_choices(runs: Runs, cases: Iterable[Case]) -> str:
     """Return the options with which these runs end."""
     choices = dict.fromkeys(choices_by_step(runs[case])[-1] for case in cases)
-    return " or ".join(f"`{choice}`".replace("'", '"') for choice in choices)
+    return " or ".join(HOST_CHOICES.get(one) or f"`{one}`".replace("'", '"') for one in choices)
 
 
 def fast_table(runs: Runs, kinds: Sequence[str]) -> str:

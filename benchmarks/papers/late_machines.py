@@ -30,11 +30,12 @@ class Row(NamedTuple):
     delays: str
     seeds: Sequence[int] = SEEDS[:1]
     baseline: str = "Horovod"
+    nodes: int = NODES
 
     def cases(self, name: str) -> list[Case]:
         """Return the runs of the entrant with this name."""
         return [
-            Case(name, seed, STEPS, ranks=NODES, sleep=SLEEP, delays=self.delays, task="perceptron")
+            Case(name, seed, STEPS, 0, self.nodes, SLEEP, self.delays, task="perceptron")
             for seed in self.seeds
         ]
 
@@ -57,6 +58,7 @@ PUNCTUAL, STALLING = Row(AUTO_METHOD, "none"), Row(AUTO_METHOD, "pauses", SEEDS)
 
 ROWS = (
     PUNCTUAL,
+    PUNCTUAL._replace(nodes=2),  # Each has a core, as in a real job.
     Row(AUTO_METHOD, "jitter"),
     STALLING,
     Row(f"Keras: {AUTO_METHOD}", "jitter", baseline="Keras: Horovod"),
@@ -78,13 +80,14 @@ def report(runs: Runs) -> str:
     lines = [
         [
             row.entrant,
+            f"{row.nodes}",
             TITLES[row.delays],
             f"**{spread(row.speed_ups(runs), 2)}**",
             spread(row.points_lost(runs), 2).replace("-", "−"),
         ]
         for row in ROWS
     ]
-    return markdown(["", "delays", "speed-up", "points of accuracy below Horovod"], lines)
+    return markdown(["", "nodes", "delays", "speed-up", "points of accuracy below Horovod"], lines)
 
 
 TABLES: Tables = {"late_runs": lambda: report(read_runs())}

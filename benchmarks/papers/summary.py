@@ -24,6 +24,11 @@ def _accuracy(points_lost: float) -> str:
     return f"accuracy {abs(points_lost):.1f} points {'lower' if points_lost >= 0 else 'higher'}"
 
 
+def _other_jobs(speed_ups: dict[str, float], gigabits: str) -> str:
+    pairs, keras = (speed_ups[f"{job}-{gigabits}"] for job in ("pairs", "keras"))
+    return f"two ranks a host: {pairs:.1f}; Keras: {keras:.1f}"
+
+
 def table() -> str:
     """Return a row for each comparison, with its option and what its testbed scales or sleeps."""
     runs, kinds = read_runs(), read_runs(SAVED)
@@ -32,35 +37,36 @@ def table() -> str:
     outcomes = {kind: report.until_loss(kinds, kind) for kind in stored_kinds(kinds)}
     lines = [
         (
-            "[time to equal loss, AdamW](#fine-tuning-with-adamw)",
-            METHOD,
-            fine_tuning.until_loss(runs).speed_up,
-            "8 hosts; tiny BERT; link scaled to ResNet-50 on gigabit",
-        ),
-        (
-            "[the worst of nine kinds of job](#nine-kinds-of-job)",
+            "[time to equal loss, in the worst of twelve kinds of job](#twelve-kinds-of-job)",
             METHOD,
             outcomes[report.worst_kind(outcomes)].speed_up,
-            "as above; tiny models; without start and merge",
+            "8 hosts; tiny models; link scaled to ResNet-50 on gigabit; without start and merge",
         ),
         (
-            "[Crossover-SGD, by name](#one-option-against-horovod-in-fp16)",
+            "[a whole run with AdamW](#fine-tuning-with-adamw)",
+            METHOD,
+            fine_tuning.until_loss(runs).speed_up,
+            "the same hosts and link; tiny BERT",
+        ),
+        (
+            "[Crossover-SGD, by name](#tuned-crossover-sgd-against-horovod-and-powersgd)",
             RECIPE,
             slow_link.until_loss(runs).speed_up,
-            "as above; tiny ResNet, SGD",
+            "as above; tiny ResNet, SGD; before version 0.9.0",
         ),
         (
             "[a step at 1 Gbit/s](#a-model-of-real-size)",
             METHOD,
             real["two-1"],
-            f"2 hosts; ResNet-50's weights; Keras: {real['keras-1']:.1f}",
+            f"2 hosts; ResNet-50's weights; {_other_jobs(real, '1')}",
         ),
         (
             "at 10 Gbit/s",
             METHOD,
             real["two-10"],
-            f"as above; against Horovod's best; Keras: {real['keras-10']:.1f}",
+            f"as above; against Horovod's best; {_other_jobs(real, '10')}",
         ),
+        ("without a limit", METHOD, real["two-inf"], f"as above; {_other_jobs(real, 'inf')}"),
         (
             "[a run with late machines](#late-machines)",
             METHOD,

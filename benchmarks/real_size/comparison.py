@@ -9,24 +9,26 @@ from __future__ import annotations
 import json
 import math
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from statistics import fmean
 from typing import Any
 
 from benchmarks.curve.report import ms, ratio, spread
 from benchmarks.race.contenders import TUNED, Contender
 from benchmarks.race.launch import Bench
-from benchmarks.race.saving import ResultFile, load
+from benchmarks.race.saving import RESULTS, ResultFile, load
 from benchmarks.race.turns import in_turns
 from benchmarks.real_size.rows import (
     ALL_REDUCE,
     ALONE,
     AUTO,
     AUTO_METHOD,
+    BITS_4,
     EVERY_ROW,
     GOSSIP,
     HOROVOD,
     HOROVOD_32,
+    NORMALIZED,
     ROWS,
     SLEEP,
 )
@@ -38,7 +40,7 @@ REPEATS, STEM = 3, "real-size"
 RUN = 1000
 """The steps of the run with which the cost of trials is compared."""
 
-ALL_REDUCE_STEM, DRIFT_STEM = f"{STEM}-all-reduce", f"{STEM}-drift"
+ALL_REDUCE_STEM, DRIFT_STEM, BITS_STEM = f"{STEM}-all-reduce", f"{STEM}-drift", f"{STEM}-bits"
 
 Measured = dict[str, Any]
 """The name of a row, and by entrant the slowest rank's seconds of a step in each block."""
@@ -81,12 +83,6 @@ def speed_ups_over_best(row: Measured, entrant: str, figure: str = "step") -> li
     return [theirs / own[figure] for theirs, own in zip(best, row[entrant], strict=True)]
 
 
-def saved_table() -> str:
-    """Return the tables for Results."""
-    tables = {STEM: table, **FURTHER_TABLES}
-    return "\n".join(text_of(load(stem)["rows"]) for stem, text_of in tables.items())
-
-
 def table(rows: Iterable[Measured], figure: str = "step") -> str:
     """Return the milliseconds of a step, or with ``"cpu"`` its processor time."""
     entrants, lines = (ALONE, HOROVOD, *GOSSIP), []
@@ -95,7 +91,8 @@ def table(rows: Iterable[Measured], figure: str = "step") -> str:
         cells = [ms(blocks) if blocks else "" for blocks in seconds.values()]
         speed_up = spread(speed_ups(row, figure), 2)
         lines.append([ROWS[row["row"]].title, *cells, f"**{speed_up}**"])
-    return markdown(["ms a step", *entrants, f"speed-up of {AUTO}"], lines)
+    head = ["ms a step", *(name.replace(AUTO, '`recipe="auto"`') for name in entrants), "speed-up"]
+    return markdown(head, lines)
 
 
 def trials_cost(row: Measured) -> float:
@@ -106,18 +103,26 @@ def trials_cost(row: Measured) -> float:
     return max(0.0, lost) / (RUN * step)
 
 
-def all_reduce_table(rows: Iterable[Measured], figure: str = "step") -> str:
-    """Return the milliseconds of each all-reduce, and the speed of ``method="auto"`` over them."""
-    entrants, times, speeds = (ALONE, HOROVOD_32, HOROVOD, *ALL_REDUCE, AUTO_METHOD), [], []
+def step_table(rows: Iterable[Measured], figure: str = "step") -> str:
+    """Return the milliseconds of a step with each all-reduce."""
+    entrants, lines = (ALONE, HOROVOD_32, HOROVOD, *ALL_REDUCE, AUTO_METHOD), []
     for row in rows:
-        title = EVERY_ROW[row["row"]].title
-        seconds = {name: [block[figure] for block in row.get(name, ())] for name in entrants}
-        times.append([title, *(ms(blocks) if blocks else "" for blocks in seconds.values())])
+        seconds = ([block[figure] for block in row.get(name, ())] for name in entrants)
+        lines.append([EVERY_ROW[row["row"]].title, *(ms(one) if one else "" for one in seconds)])
+    return markdown(["ms a step", *entrants], lines)
+
+
+def auto_table(rows: Iterable[Measured], figure: str = "step") -> str:
+    """Return the speed of ``method="auto"`` over that of the fixed all-reduces."""
+    lines = []
+    for row in rows:
+        names = (HOROVOD_32, *ALL_REDUCE, AUTO_METHOD)
+        seconds = {name: [block[figure] for block in row.get(name, ())] for name in names}
         own = seconds[AUTO_METHOD]
         ours = min((seconds[name] for name in ALL_REDUCE if seconds[name]), key=fmean)
-        speeds.append(
+        lines.append(
             [
-                title,
+                EVERY_ROW[row["row"]].title,
                 row[AUTO_METHOD][-1]["choice"],
                 ratio(seconds[HOROVOD_32], own) if seconds[HOROVOD_32] else "",
                 f"**{spread(speed_ups_over_best(row, AUTO_METHOD, figure), 2)}**",
@@ -127,7 +132,22 @@ def all_reduce_table(rows: Iterable[Measured], figure: str = "step") -> str:
         )
     rivals = "the unchanged script", "the host library's best", "our best all-reduce"
     head = [f"speed of {AUTO_METHOD}", "it keeps", *(f"over {one}" for one in rivals), "trials, %"]
-    return f"{markdown(['ms a step', *entrants], times)}\n{markdown(head, speeds)}"
+    return markdown(head, lines)
+
+
+def all_reduce_table(rows: Sequence[Measured], figure: str = "step") -> str:
+    """Return both of these tables."""
+    return f"{step_table(rows, figure)}\n{auto_table(rows, figure)}"
+
+
+def bits_table(rows: Iterable[Measured], figure: str = "step") -> str:
+    """Return the speed of each normalized all-reduce over that of the plain 4 bits."""
+    lines = []
+    for row in rows:
+        plain, *others = ([block[figure] for block in row[name]] for name in (BITS_4, *NORMALIZED))
+        speeds = (f"**{ratio(plain, one)}**" for one in others)
+        lines.append([EVERY_ROW[row["row"]].title, ms(plain), *speeds])
+    return markdown(["", "4 bits: ms a step", *(f"speed of {name}" for name in NORMALIZED)], lines)
 
 
 def drift_table(rows: Iterable[Measured], figure: str = "step") -> str:
@@ -141,12 +161,18 @@ def drift_table(rows: Iterable[Measured], figure: str = "step") -> str:
     return markdown(["ms a step", "without", "with `drift_correction`", "ratio"], lines)
 
 
-FURTHER_TABLES = {ALL_REDUCE_STEM: all_reduce_table, DRIFT_STEM: drift_table}
+FURTHER_TABLES: dict[str, Callable[..., str]] = {
+    ALL_REDUCE_STEM: all_reduce_table,
+    DRIFT_STEM: drift_table,
+    BITS_STEM: bits_table,
+}
 """By the file of their rows."""
 
 
 def _with_other_stored_rows(stem: str, rows: list[Measured]) -> list[Measured]:
     """Add the stored rows that were not measured again; each of these names its own commit."""
+    if not (RESULTS / f"{stem}.json").exists():
+        return rows
     stored = load(stem)
     earlier = {row["row"]: {"commit": stored["about"]["commit"], **row} for row in stored["rows"]}
     by_name = earlier | {row["row"]: row for row in rows}
@@ -174,4 +200,10 @@ def run(*, save: bool, names: Iterable[str] = ROWS, repeats: int = REPEATS, widt
     return f"{table(rows)}\nIn processor time:\n{table(rows, 'cpu')}"
 
 
-TABLES: Tables = {"real_size": saved_table}
+TABLES: Tables = {
+    "real_size_auto": lambda: auto_table(load(ALL_REDUCE_STEM)["rows"]),
+    "real_size_steps": lambda: step_table(load(ALL_REDUCE_STEM)["rows"]),
+    "real_size_bits": lambda: bits_table(load(BITS_STEM)["rows"]),
+    "real_size_gossip": lambda: table(load(STEM)["rows"]),
+    "real_size_drift": lambda: drift_table(load(DRIFT_STEM)["rows"]),
+}

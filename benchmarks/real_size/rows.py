@@ -13,6 +13,7 @@ DELAYED_32 = "delayed float32"
 
 HOROVOD_32 = "Horovod"
 EXACT, BITS_8, BITS_4 = "our all-reduce", "in 8 bits", "in 4 bits"
+NORMALIZED_4, FIVE_LEVELS = "normalized 4 bits", "five levels"
 AUTO_METHOD = '`method="auto"`'
 
 GOSSIP: dict[str, dict[str, Any]] = {
@@ -25,18 +26,23 @@ ALL_REDUCE: dict[str, dict[str, Any]] = {
     BITS_8: {"recipe": "accurate", "bits": 8},
     BITS_4: {"recipe": "accurate", "bits": 4},
 }
+NORMALIZED: dict[str, dict[str, Any]] = {
+    NORMALIZED_4: {**ALL_REDUCE[BITS_4], "normalize": True},
+    FIVE_LEVELS: {"recipe": "accurate", "levels": 5},
+}
 CHOOSING: dict[str, dict[str, Any]] = {AUTO_METHOD: {"method": "auto"}}
 PLAIN: dict[str, dict[str, Any]] = {DELAYED: GOSSIP[DELAYED], DELAYED_32: {"timing": "delayed"}}
 DRIFT = {name: f"{name}, drift_correction" for name in PLAIN}
 CORRECTED = {DRIFT[name]: {**options, "drift_correction": True} for name, options in PLAIN.items()}
-OURS = GOSSIP | ALL_REDUCE | CHOOSING | PLAIN | CORRECTED
+OURS = GOSSIP | ALL_REDUCE | NORMALIZED | CHOOSING | PLAIN | CORRECTED
 """The options of ``DistributedOptimizer``."""
 
 INSIDE_THE_NODE = {"method": "none"}
 """Those of ``ALONE`` on nodes of several ranks, whose gradients Horovod still averages."""
 
 WARM_UP = {ALONE: 1, HOROVOD: 1, HOROVOD_32: 1, AUTO: 8, INT4: 4, DELAYED: 4}
-WARM_UP |= dict.fromkeys(ALL_REDUCE, 8) | dict.fromkeys(PLAIN | CORRECTED, 4) | {AUTO_METHOD: 8}
+WARM_UP |= dict.fromkeys(ALL_REDUCE | NORMALIZED | CHOOSING, 8)
+WARM_UP |= dict.fromkeys(PLAIN | CORRECTED, 4)
 """Steps before the first block. A job first learns its link and how far apart its nodes are, and
 checks the script in most of its first eight steps. ``"auto"`` also completes its trials first."""
 
@@ -57,7 +63,7 @@ class Row(NamedTuple):
         optimizer: ``"SGD"``, with momentum, or ``"AdamW"``.
         keras: whether it trains by ``fit``, and not under PyTorch.
         ddp: whether it is a DDP script, and DDP stands in Horovod's place.
-        horovods: the entrants of the other job, which is Horovod's except in ``DRIFT_ROWS``.
+        horovods: the entrants of the other job, which is ours in ``DRIFT_ROWS`` and ``BITS_ROWS``.
         alone: whether the program is also timed without an exchange.
         warm_up: the fewest steps before the first block.
     """
@@ -134,4 +140,12 @@ def _drift(plain: str, gigabits: float) -> Row:
 DRIFT_ROWS = {"drift-int4": _drift(DELAYED, 1), "drift-float32": _drift(DELAYED_32, 10)}
 """Each block has one exchange of the second moment, as so many steps of a long run have."""
 
-EVERY_ROW = ROWS | ALL_REDUCE_ROWS | DRIFT_ROWS
+BITS_ROWS = {
+    f"bits-{gigabits}": Row(
+        f"2 hosts, {link}", 2, gigabits, entrants=(*NORMALIZED,), horovods=(BITS_4,), alone=False
+    )
+    for gigabits, link in ((1, "1 Gbit/s"), (0.25, "250 Mbit/s"))
+}
+"""The normalized all-reduces, paired with the plain one in 4 bits."""
+
+EVERY_ROW = ROWS | ALL_REDUCE_ROWS | DRIFT_ROWS | BITS_ROWS

@@ -9,12 +9,15 @@ from benchmarks.real_size.rows import (
     ALONE,
     AUTO,
     AUTO_METHOD,
+    BITS_4,
     BITS_8,
     DELAYED,
     DRIFT,
     EXACT,
+    FIVE_LEVELS,
     HOROVOD,
     HOROVOD_32,
+    NORMALIZED_4,
 )
 from benchmarks.real_size.shapes import NOISE, resnet_50
 from gossip_hvd.methods.drift_correction import PERIODS
@@ -54,6 +57,13 @@ def test_drift_correction_is_paired_with_the_same_job_without_it(monkeypatch):
     monkeypatch.setattr(comparison, "in_turns", in_turns)
     monkeypatch.setattr(comparison.compiled, "status", str)
     assert "**1.25 ±0.25**" in comparison.drift_table([comparison.measure("drift-int4")])
+
+
+def test_the_normalized_all_reduces_are_compared_with_the_plain_4_bits():
+    times = {BITS_4: 0.6, NORMALIZED_4: 0.75, FIVE_LEVELS: 0.4}
+    row = {name: [{"step": seconds}] * 2 for name, seconds in times.items()}
+    last = comparison.bits_table([{"row": "bits-0.25", **row}]).splitlines()[-1]
+    assert last == "| 2 hosts, 250 Mbit/s | 600 ±0 | **0.80 ±0.00** | **1.50 ±0.00** |"
 
 
 def test_auto_is_compared_with_the_script_the_faster_horovod_and_our_best_all_reduce():
