@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from gossip_hvd.tuning.config import ExchangeConfig
 from gossip_hvd.tuning.measurements import RecentSteps
+from gossip_hvd.tuning.rule import LONG_WAIT
 from gossip_hvd.tuning.step_time import StepModel, after_first_gradient
 
 
@@ -62,7 +63,8 @@ class Estimates:
 
         Waits for peers that are not known to be late are taken to be common to all candidates.
         Among punctual peers gossip is to save a wait for the link. So there it is not expected to
-        take less processor time than the best all-reduce, nor than all of ours.
+        take less processor time than the best all-reduce, nor than all of ours, unless a delay
+        would hide a long wait for the link.
         """
         overheads = {
             one: max(0.0, self._punctual_step(one) - self.model.punctual_step(one))
@@ -74,8 +76,16 @@ class Estimates:
         all_reduces = [one for one in self._timings if one.method]
         if config.method or self.model.late or not all_reduces:
             return overhead
+        best = min(all_reduces, key=self._punctual_step)
+        if config.is_delayed and self._waits_long_for_link(best):
+            return overhead
         ours = [overheads[one] for one in all_reduces if not one.is_host]
-        return max(overhead, overheads[min(all_reduces, key=self._punctual_step)], min(ours or [0]))
+        return max(overhead, overheads[best], min(ours or [0]))
+
+    def _waits_long_for_link(self, config: ExchangeConfig) -> bool:
+        """Whether its bytes explain a long wait, as when the largest gradient is the last one."""
+        steps = self._timings[config]
+        return LONG_WAIT * steps.compute < steps.waited <= self.model.transfer_with(config)
 
 
 def _run_same_code(one: ExchangeConfig, other: ExchangeConfig) -> bool:

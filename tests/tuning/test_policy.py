@@ -150,6 +150,13 @@ def test_a_finding_ends_gossip_at_the_next_review(evidence):
     assert all(" " not in name and name not in evidence.ruled_out for name in after)
 
 
+def test_a_delay_gets_a_trial_if_backward_hides_less_than_the_model_assumes():
+    """With tied embeddings most of the bytes leave only when backward ends."""
+    run = Run(StepModel(0.3, 2.1, hidden=0.3, nodes=8, optimizer=OptimizerKind.CORRECTED))
+    run.extra = lambda one: 0.25 * (one.is_quantized and not one.is_delayed)
+    assert run.train(100).order == ["host", "five-levels", "delayed int4"]
+
+
 STALLS = Lateness(0.32, 0.28, 0.13, 0.18, 0.08, 0.44)
 """Against these, gossip on 16 nodes saves a tenth of the time to the same loss."""
 

@@ -82,7 +82,9 @@ class Announcer:
         )
         has_gossiped = before is not None and before.gossips
         is_gossip_relevant = state.wants_gossip or has_gossiped
-        causes = [] if choice.gossips else self._causes(review, is_relevant=is_gossip_relevant)
+        causes = (
+            [] if choice.gossips else self._causes(state, review, is_relevant=is_gossip_relevant)
+        )
         is_new = before is None or before.exchange != choice.exchange
         may_be_minor = self._lines < MOST_LINES or not review.job.chooses_method
         if causes or (is_new and (may_be_minor or choice.gossips != has_gossiped)):
@@ -93,10 +95,11 @@ class Announcer:
             self._has_named_sparse = True
             self._say(messages.ONLY_SPARSE.format(typed=self._typed))
 
-    def _causes(self, review: Review, *, is_relevant: bool) -> list[str]:
+    def _causes(self, state: PolicyState, review: Review, *, is_relevant: bool) -> list[str]:
         """Return a sentence for each finding that has changed the choice, once."""
-        causes = []
-        if self.against_bits and review.evidence.ruled_out:
+        causes, bits = [], review.job.bits_with
+        ruled_out = (one for one in state.candidates if one.method in review.evidence.ruled_out)
+        if self.against_bits and any(bits(one) <= bits(state.kept) for one in ruled_out):
             causes.append(messages.avoids_coarse_quantization(self.against_bits))
             self.against_bits = ""
         if self.against_gossip and review.evidence.forbids_gossip and is_relevant:
