@@ -15,7 +15,8 @@ from tools.tables import outdated
 @pytest.mark.prose
 def test_the_pages_show_the_stored_runs():
     assert not outdated(command.TABLES), "run: make results ARGS=--only"
-    pages = (ROOT / "README.md").read_text() + (ROOT / "docs/reference/results.md").read_text()
+    names = "README.md", "docs/reference/results.md", "benchmarks/README.md"
+    pages = "".join((ROOT / name).read_text() for name in names)
     assert [name for name in command.TABLES if pages.count(f"<!-- table: {name} -->") != 1] == []
 
 
