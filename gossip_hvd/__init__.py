@@ -21,7 +21,7 @@ from gossip_hvd.errors import (
     StallError,
 )
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 if sys.platform == "win32":
     raise ImportError("gossip_hvd does not run on Windows itself: install and run it inside WSL 2.")
