@@ -254,8 +254,13 @@ def choose(
     options.update(recipe_from_environment(method, options))
     recipe, bits = options.get("recipe"), options.get("bits")
     method, default = take_recipe(method, options), options.get("timing") is None
-    common = EngineOptions.take(options)
     named = setting("METHOD", method)
+    if named == AUTO and (staleness := options.get("staleness")):
+        raise ConfigError(
+            f"staleness={staleness} does not fit method 'auto', whose all-reduce waits for every "
+            "node: leave it out, or name a method such as 'crossover'."
+        )
+    common = EngineOptions.take(options)
     if named == AUTO:
         common = _for_auto_method(common, options)
         named, recipe = Crossover.name, AUTO
@@ -308,7 +313,7 @@ def _for_auto_method(common: EngineOptions, others: Mapping[str, Any]) -> Engine
     """Return the options that ``method="auto"`` implies.
 
     Raises:
-        ConfigError: for ``staleness``, and for ``others``, which would be a method's own options.
+        ConfigError: for ``others``, which would be a method's own options.
     """
     of_methods = {one.name for kind in METHODS.values() for one in fields(kind)}
     for name, value in others.items():
@@ -318,11 +323,6 @@ def _for_auto_method(common: EngineOptions, others: Mapping[str, Any]) -> Engine
         raise ConfigError(
             f"{name}={value!r} is no option of method 'auto', which chooses the method itself. "
             f"Leave it out, or pass it with {owner} in place of method='auto'."
-        )
-    if common.staleness:
-        raise ConfigError(
-            f"staleness={common.staleness} does not fit method 'auto', whose all-reduce waits for "
-            "every node: leave it out, or name a method such as 'crossover'."
         )
     lr_correction = True if common.lr_correction is None else common.lr_correction
     return replace(common, is_auto_method=True, lr_correction=lr_correction)

@@ -18,7 +18,7 @@ TIMING_EFFECTS = {
 }
 """What the first line of a run says of each timing."""
 
-AUTO_METHOD_EFFECT = "It averages gradients exactly, until it has measured a faster way"
+AUTO_METHOD_EFFECT = "It begins with an all-reduce, and measures whether another way is faster"
 """What it says in their place for ``method="auto"``."""
 
 OWN_WEIGHTS = "Each node has its own weights, unlike with method='allreduce'. Try method='auto'."

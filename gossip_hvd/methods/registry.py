@@ -66,7 +66,7 @@ def method_of(named: str | Method, beside: Sequence[str] = (), **options: Any) -
             "here, such as 'crossover' or 'allreduce'."
         )
     if kind is None:
-        raise unknown("method", named, [*METHODS, *ALIASES])
+        raise unknown("method", named, [*METHODS, *ALIASES, "auto"])
     defaults = {f.name: f.default for f in fields(kind)}
     own = {name: value for name, value in options.items() if name in defaults}
     others = {name: value for name, value in options.items() if name not in defaults}

@@ -108,8 +108,8 @@ class RoundedAllReduce(AllReduce):
             raise ConfigError(f"levels={self.levels!r}: expected 5; for more levels, give bits.")
         if self.is_normalized and self.name != RoundedAllReduce.name:
             raise ConfigError(
-                f"method {self.name!r} cannot normalize its values: leave out normalize and "
-                "levels, or use method='quantized_allreduce' without delayed timing."
+                f"a delayed or rotated all-reduce ({self.name!r}) cannot normalize its values: "
+                "leave out normalize and levels, or use recipe='accurate' without delayed timing."
             )
         if self.levels and self.bits != RoundedAllReduce.bits:
             raise ConfigError(f"levels={self.levels} beside bits={self.bits}: give one of them.")

@@ -134,7 +134,9 @@ class Replicas(Check):
     def _warn_of(self, other: int, where: str, count: int) -> None:
         first, second = sorted((self.sampler.rank, other))
         if count <= START:
-            self.checks.warn("start", began_apart(first, second, where))
+            gossips = not self.sampler.chooses_method
+            topic = "start" if gossips else "drift"  # An all-reduce would report it again as that.
+            self.checks.warn(topic, began_apart(first, second, where, gossips=gossips))
         elif not self._differed:
             self.checks.warn("drift", drifted(first, second, where, count))
             self.sampler.send([0], self.topic)  # Rank 0 tells all ranks.
@@ -145,18 +147,20 @@ def tolerance_after(reductions: int) -> float:
     return ROUNDING * math.sqrt(1 + reductions)
 
 
-def began_apart(first: int, second: int, where: str) -> str:
+def began_apart(first: int, second: int, where: str, *, gossips: bool = True) -> str:
     """The warning for replicas that were different at their first step."""
     broadcast = either(
         horovod="hvd.broadcast_parameters(model.state_dict(), root_rank=0), or in Keras "
         "BroadcastGlobalVariablesCallback(0)",
         attach="ddp.broadcast(tensor) for each tensor of model.state_dict()",
     )
+    fault = f"ranks {first} and {second} began training with different weights ({where})"
+    remedy = f"Broadcast before their first step, as DDP's constructor does: {broadcast}."
+    if not gossips:
+        return f"{fault}. The job merges them, but such a mean learns worse. {remedy}"
     return (
-        f"ranks {first} and {second} began training with different weights ({where}), and gossip "
-        "mixes them: the mean of two random initializations is too small, and learns worse. "
-        "Broadcast before their first step, as DDP's constructor does: "
-        f"{broadcast}. If each node resumes a replica of its own, load "
+        f"{fault}, and gossip mixes them: the mean of two random initializations is too small, "
+        f"and learns worse. {remedy} If each node resumes a replica of its own, load "
         "optimizer.gossip's state too, or call its begin_at."
     )
 

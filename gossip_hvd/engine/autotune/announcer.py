@@ -9,7 +9,7 @@ from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import BACKWARD, BLOCKING
 from gossip_hvd.tuning import messages
-from gossip_hvd.tuning.config import ExchangeConfig
+from gossip_hvd.tuning.config import EXACT, ExchangeConfig
 from gossip_hvd.tuning.estimates import Estimates
 from gossip_hvd.tuning.messages import MeasuredChoice
 from gossip_hvd.tuning.policy import PolicyState, Review
@@ -65,18 +65,18 @@ class Announcer:
         rounds_in_step = self._steps.rounds_in_one
         since //= rounds_in_step
         if kept not in state.timings:
-            exchange = self._in_words(kept, rounds.method)
+            exchange = self._in_words(kept, rounds.method, review)
             self._say(messages.changed_without_trial(exchange, arguments, self._typed, since))
             return
         before, estimates = self.choice, Estimates(review.job, state.timings)
         seconds = {one: rounds_in_step * estimates.step(one) for one in state.timings}
         choice = self.choice = MeasuredChoice(
-            exchange=self._in_words(kept, self._method),
+            exchange=self._in_words(kept, self._method, review),
             gossips=not rounds.method.needs.replicated,
             arguments=arguments,
             since=since,
             step=seconds[kept],
-            baseline=self._in_words(baseline, self._method),
+            baseline=self._in_words(baseline, self._method, review),
             baseline_step=seconds.get(baseline),
             trial_seconds=state.lost,
         )
@@ -107,7 +107,9 @@ class Announcer:
             self.against_gossip = ""
         return causes
 
-    def _in_words(self, config: ExchangeConfig, method: Method) -> str:
+    def _in_words(self, config: ExchangeConfig, method: Method, review: Review) -> str:
+        if config.method == EXACT and review.job.compresses:
+            return "the all-reduce in fp16"
         if not method.needs.replicated:
             return messages.describe(config, self._host)
         return messages.describe(config, own=messages.describe_all_reduce(method))

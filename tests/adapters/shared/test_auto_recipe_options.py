@@ -98,6 +98,7 @@ def test_method_auto_implies_the_recipe_and_the_correction(monkeypatch):
         ({"bits": 4}, "with recipe='accurate' in place of method='auto'"),
         ({"period": 4}, "with a method that has it in place of method='auto'"),
         ({"timming": "delayed"}, "did you mean 'timing'"),
+        ({"staleness": 1}, "staleness=1 does not fit"),
         ({"timing": "delayed", "staleness": 1}, "staleness=1 does not fit"),
         ({"recipe": "accurate"}, "pass it in place of method='auto'"),
     ],

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import contextmanager
+from unittest import mock
 
 import pytest
 import torch
@@ -19,6 +20,7 @@ from warned import warned
 
 import gossip_hvd.torch as hvd
 from gossip_hvd import messages
+from gossip_hvd.adapter.host_reduction import HostReduction
 from gossip_hvd.methods import Crossover
 from gossip_hvd.tuning.config import ExchangeConfig, HostLibrary, candidates
 from gossip_hvd.tuning.messages import METHOD_AUTO, MeasuredChoice, announcement, describe
@@ -96,6 +98,23 @@ def test_an_option_without_effect_and_a_refusal_name_the_method_that_was_typed(m
         train(*wrapped(dtype=torch.bfloat16, wire_dtype="bfloat16"), steps=1)
     with pytest.raises(hvd.ConfigError, match="method 'auto' with LBFGS"):
         wrapped(torch.optim.LBFGS)
+
+
+@on_ranks([Job(2)])
+def test_a_missing_broadcast_gets_one_warning_that_does_not_speak_of_gossip(me: Rank) -> None:
+    torch.manual_seed(me.rank)
+    with scripted({}), warned(me, "began training with different weights", "merges them"):
+        with mock.patch.object(hvd, "broadcast_parameters"):
+            run = wrapped()
+        train(*run, steps=6)
+
+
+@on_ranks([Job(2)])
+def test_an_all_reduce_with_the_scripts_compression_is_not_called_exact(me: Rank) -> None:
+    with slow_link(1.0, 0.0), mock.patch.object(HostReduction, "library", return_value=None):
+        model, optimizer = wrapped(compression=hvd.Compression.fp16)
+        train(model, optimizer, steps=16)
+    assert optimizer.gossip.choice.baseline == "the all-reduce in fp16"
 
 
 @on_ranks([Job(2)])
