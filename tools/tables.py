@@ -77,7 +77,7 @@ BANDS = {
 DEFAULT = (
     "Without an option, a job runs Crossover-SGD as its paper defines it, which loses "
     "[little accuracy](results.md#accuracy) with SGD on up to 16 nodes. With Adam it needs "
-    "[up to three times the steps](results.md#the-learning-rate) there, unless you add "
+    "[up to three times the steps](results.md#the-learning-rate) there, and up to twice with "
     "`lr_correction=True`."
 )
 
@@ -93,8 +93,8 @@ NODES = 64
 YES, NO = "yes", "no"
 
 NOTES = (
-    'The table shows each method with its default options; `method="auto"` has the features of '
-    "the one that it runs, and with a tape never gossips. Every method also works with "
+    'The table shows each method with its default options. `method="auto"` has the features of '
+    "the one that it runs, but under Keras its gossip blocks. Every method also works with "
     "blocking timing. † The rule could not be compared with the paper. ‡ The rule follows the "
     "authors' code or slides, because the paper's full text could not be read.\n\n"
     "Under PyTorch, *backward* timing of gossip is the default for SGD, Adam and AdamW, and "

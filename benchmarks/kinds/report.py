@@ -10,6 +10,7 @@ from typing import NamedTuple
 import numpy as np
 
 from benchmarks.kinds.cases import (
+    FIVE_LEVELS,
     HOROVOD,
     HOROVOD_FP16,
     KINDS,
@@ -28,8 +29,13 @@ from benchmarks.papers.time_to_loss import TimeToLoss, time_to_loss
 from benchmarks.studies.claims import Interval
 from tools.tables import Tables, markdown
 
-HOST_CHOICES = {"host": "Horovod's all-reduce", "host-fp16": "Horovod's all-reduce in fp16"}
-"""The stored choices that no option names."""
+IN_WORDS = {
+    "host": "Horovod's all-reduce",
+    "host-fp16": "Horovod's all-reduce in fp16",
+    FIVE_LEVELS: "five levels",
+    "timing='delayed', wire_dtype='int4'": "delayed gossip, 4 bits",
+}
+"""The usual choices, as the job names them."""
 
 
 class Outcome(NamedTuple):
@@ -103,7 +109,7 @@ def loss_gap(runs: Runs, entrant: str, kind: str) -> str:
 def last_choices(runs: Runs, cases: Iterable[Case]) -> str:
     """Return the options with which these runs end."""
     choices = dict.fromkeys(choices_by_step(runs[case])[-1] for case in cases)
-    return " or ".join(HOST_CHOICES.get(one) or f"`{one}`".replace("'", '"') for one in choices)
+    return " or ".join(IN_WORDS.get(one) or f"`{one}`".replace("'", '"') for one in choices)
 
 
 def fast_table(runs: Runs, kinds: Sequence[str]) -> str:
@@ -131,6 +137,8 @@ def fast_sentence(runs: Runs) -> str:
     worst = max(kinds, key=loss_ratio)
     gap = loss_gap(runs, AUTO_METHOD, worst)
     choices = last_choices(runs, (case for kind in kinds for case in by_seed(AUTO_METHOD, kind)))
+    if gap == "+0.0 ±0.0":
+        return f"On a fast link all runs end with {choices}, at Horovod's loss.\n"
     return (
         f"On a fast link all runs end with {choices}. The loss of the worst kind "
         f"({KINDS[worst].title}) differs from Horovod's by {gap} %.\n"

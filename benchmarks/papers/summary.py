@@ -35,24 +35,27 @@ def table() -> str:
     rows = load(comparison.ALL_REDUCE_STEM)["rows"]
     real = {row["row"]: fmean(comparison.speed_ups_over_best(row, METHOD)) for row in rows}
     outcomes = {kind: report.until_loss(kinds, kind) for kind in stored_kinds(kinds)}
+    whole_run = min(outcome.needed.speed_up for outcome in outcomes.values())
+    in_keras = fine_tuning.until_loss(runs, "Keras: ").speed_up
     lines = [
         (
             "[time to equal loss, in the worst of twelve kinds of job](#twelve-kinds-of-job)",
             METHOD,
             outcomes[report.worst_kind(outcomes)].speed_up,
-            "8 hosts; tiny models; link scaled to ResNet-50 on gigabit; without start and merge",
+            "8 hosts; tiny models; link scaled to ResNet-50 on gigabit; "
+            f"with start and merge: {whole_run:.1f}",
         ),
         (
             "[a whole run with AdamW](#fine-tuning-with-adamw)",
             METHOD,
             fine_tuning.until_loss(runs).speed_up,
-            "the same hosts and link; tiny BERT",
+            f"the same link; tiny BERT; Keras: {in_keras:.1f}",
         ),
         (
             "[Crossover-SGD, by name](#tuned-crossover-sgd-against-horovod-and-powersgd)",
             RECIPE,
             slow_link.until_loss(runs).speed_up,
-            "as above; tiny ResNet, SGD; before version 0.9.0",
+            "the same link; tiny ResNet, SGD; before version 0.9.0",
         ),
         (
             "[a step at 1 Gbit/s](#a-model-of-real-size)",
@@ -64,9 +67,9 @@ def table() -> str:
             "at 10 Gbit/s",
             METHOD,
             real["two-10"],
-            f"as above; against Horovod's best; {_other_jobs(real, '10')}",
+            f"the same job; {_other_jobs(real, '10')}",
         ),
-        ("without a limit", METHOD, real["two-inf"], f"as above; {_other_jobs(real, 'inf')}"),
+        ("on the fastest link", METHOD, real["two-inf"], _other_jobs(real, "inf")),
         (
             "[a run with late machines](#late-machines)",
             METHOD,
@@ -77,14 +80,14 @@ def table() -> str:
             "without late ones",
             METHOD,
             fmean(PUNCTUAL.speed_ups(runs)),
-            f"as above; {_accuracy(fmean(PUNCTUAL.points_lost(runs)))}",
+            f"the same job; {_accuracy(fmean(PUNCTUAL.points_lost(runs)))}",
         ),
     ]
     cells = (
         (what.replace("](#", f"]({RESULTS}#"), typed, f"**{ratio:.1f}**", testbed)
         for what, typed, ratio, testbed in lines
     )
-    head = ["against Horovod in fp16", "option", "speed-up", "testbed; sleep replaces computation"]
+    head = ["against Horovod's best", "option", "speed-up", "testbed; sleep replaces computation"]
     return markdown(head, cells)
 
 
