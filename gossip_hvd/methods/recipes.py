@@ -81,8 +81,8 @@ def take_recipe(method: str | Method | None, options: dict[str, Any]) -> str | M
         raise unknown("recipe", str(name), RECIPE_NAMES)
     if method is not None:
         raise ConfigError(
-            f"recipe={name!r} beside method={method!r}: a recipe chooses the method. Leave it out, "
-            f"or pass it in place of method={method!r}."
+            f"recipe={name!r} beside method={method!r}: a recipe chooses the method; give one of "
+            f"them. The recipe goes in place of method={method!r}."
         )
     recipe, wire = RECIPES[name], options.get("wire_dtype")
     if wire is None:

@@ -100,7 +100,7 @@ def test_method_auto_implies_the_recipe_and_the_correction(monkeypatch):
         ({"timming": "delayed"}, "did you mean 'timing'"),
         ({"staleness": 1}, "staleness=1 does not fit"),
         ({"timing": "delayed", "staleness": 1}, "staleness=1 does not fit"),
-        ({"recipe": "accurate"}, "pass it in place of method='auto'"),
+        ({"recipe": "accurate"}, "goes in place of method='auto'"),
     ],
 )
 def test_method_auto_refuses_what_belongs_to_one_method(beside, words):

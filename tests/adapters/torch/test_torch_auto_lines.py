@@ -35,7 +35,7 @@ def wrapped(kind=torch.optim.SGD, dtype=torch.float32, **options):
 
 
 def train(model, optimizer, steps, passes=1):
-    random = torch.Generator().manual_seed(hvd.rank())
+    random = torch.Generator().manual_seed(1000 * hvd.rank() + optimizer.gossip.round)
     for _ in range(steps):
         optimizer.zero_grad()
         for _ in range(passes):
@@ -88,7 +88,10 @@ def test_each_candidate_has_one_name_of_its_own_and_options_only_as_what_to_type
 def test_a_run_in_which_all_is_well_prints_three_lines_at_most(me: Rank) -> None:
     for options in ({}, {"compression": hvd.Compression.fp16}, {"op": hvd.Sum, "groups": 1}):
         with printed() as lines:
-            train(*wrapped(torch.optim.Adam, **options), steps=60)
+            model, optimizer = wrapped(torch.optim.Adam, **options)
+            for _ in range(10):  # Trials take longer on a busy machine.
+                if optimizer.gossip.choice is None:
+                    train(model, optimizer, steps=40)
         assert len(lines) in ((2, 3) if me.rank == 0 else (0,)), lines
 
 

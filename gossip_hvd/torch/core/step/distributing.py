@@ -59,7 +59,7 @@ def distribute(
     if not gossip._model.factory.facts.is_linear:
         _warn_of_uneven_nodes(gossip._model)
     start.announce(len(current.cluster.nodes))
-    chooses_timing = start.timing == "auto" and not engine.is_auto_method
+    chooses_timing = start.timing == "auto" and start.method != "auto"
     if chooses_timing and not why_it_blocks(chosen) and (why := blocks("auto", chosen)):
         tell_why_no_overlap(why, len(current.cluster.nodes))
     return gossip
