@@ -338,7 +338,8 @@ def _is_worth_a_trial(
         return _promises_gain(config, state, estimates)
     if not _is_within_budget(state, review, estimates):
         return False
-    if is_new and state.prefers(config, kept) and not _escapes_late_machines(kept, review):
+    is_hopeless = bool(config.method) and _escapes_late_machines(kept, review)
+    if is_new and state.prefers(config, kept) and not is_hopeless:
         # The host library reports no times of its own, so its prediction is the least certain.
         doubt = EVIDENT if config.is_host else 1.0
         return estimates.cost(config) <= doubt * estimates.cost(kept)
