@@ -66,8 +66,8 @@ def simulated(name: str, timing: str, wire: str | None, steps: int) -> Simulatio
     def change_nothing(slots: Mapping[str, Any]) -> None:
         pass
 
-    for _ in range(steps):
-        sim.train(lambda node, w: np.zeros_like(w), change_nothing, rate=0.1, losses=[1.0] * NODES)
+    for _ in range(steps):  # Gradients of zero would not travel in a quantized all-reduce.
+        sim.train(lambda node, w: np.ones_like(w), change_nothing, rate=0.1, losses=[1.0] * NODES)
     sim.drain()
     return sim
 

@@ -71,7 +71,7 @@ def check_cases(cases: list[str], output: str, size: int) -> None:
             assert 0 < rank["in_node"] <= 32 * (rank["node_size"] - 1), rank
         if variant == "skip":
             continue
-        budget = 600 if option in ("sparse", "default") else 1000
+        budget = 600 if option in ("sparse", "default") else 1100
         assert 0 < rank["kernels"] <= int(times) * budget, rank
         assert rank["waits"] <= 10, rank
         check_copies(rank, option, rank["model"] / rank["node_size"])
