@@ -15,7 +15,7 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.ops import control_flow_util
 
-from gossip_hvd.adapter.variables.framework import Action, Shortcut
+from gossip_hvd.adapter.variables.framework import Action, Compute, Shortcut
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.tensorflow.variable_memory import Pack, TensorFlowMemory, native
@@ -108,9 +108,11 @@ def branch_on_host(
     if tf.executing_eagerly():
         return trace() if is_due(*map(float, numbers)) else dict(otherwise)
     (answer,) = _call(lambda *values: np.bool_(is_due(*map(float, values))), numbers, [tf.bool])
+    # TensorFlow visits every operation of an inlined branch, also in steps that do not take it.
+    apart = tf.function(trace, autograph=False, experimental_attributes={"_noinline": True})
     # A condition needs a result even if ``trace`` has none.
     results, _ = tf.cond(
-        tf.ensure_shape(answer, ()), lambda: (trace(), answer), lambda: (dict(otherwise), answer)
+        tf.ensure_shape(answer, ()), lambda: (apart(), answer), lambda: (dict(otherwise), answer)
     )
     return dict(results)
 
@@ -122,10 +124,22 @@ def shortcut_in_graph(are_equal: Callable[[], bool]) -> Shortcut:
     wait for the inputs of the other branch.
     """
     if tf.executing_eagerly():
-        return lambda _, later: later
+        return lambda tensors, compute: compute(tensors)
     (answer,) = _call(lambda: np.bool_(are_equal()), [], [tf.bool])
     is_open = tf.ensure_shape(answer, ())
-    return lambda early, later: dict(tf.cond(is_open, lambda: dict(early), lambda: later))
+
+    def shortcut(tensors: Mapping[int, Any], compute: Compute) -> dict[int, Any]:
+        def empty() -> dict[int, Any]:
+            return {i: tf.zeros([0] * (t.shape.rank or 0), t.dtype) for i, t in tensors.items()}
+
+        # While an operation waits with a tensor, no other may reuse that tensor's memory.
+        later = compute(tf.cond(is_open, empty, lambda: dict(tensors)))
+        chosen = dict(tf.cond(is_open, lambda: dict(tensors), lambda: later))
+        for i, tensor in tensors.items():
+            chosen[i].set_shape(tensor.shape)
+        return chosen
+
+    return shortcut
 
 
 def call_with_variables_if(
@@ -144,10 +158,8 @@ def call_with_variables_if(
         call_with_variables(action, variables)
         return {}
 
-    # TensorFlow visits every operation of an inlined branch, also in steps that do not take it.
-    apart = tf.function(trace, autograph=False, experimental_attributes={"_noinline": True})
     with tf.control_dependencies([native(variables[0]).read_value()]):
-        branch_on_host(is_due, apart, {})
+        branch_on_host(is_due, trace, {})
 
 
 def _call(body: Any, tensors: Sequence[Any], dtypes: Sequence[Any]) -> list[Any]:

@@ -21,9 +21,10 @@ TimedAverage = Callable[[Sequence[Any], Callable[[], list[Any]]], tuple[list[Any
 """Is given gradients and a function that averages them. Returns its result, and the seconds for
 which that came after the gradients: a number or a tensor, which is NaN while it is not known."""
 
-Shortcut = Callable[[Mapping[int, Any], dict[int, Any]], dict[int, Any]]
-"""Is given some tensors, and others that are computed from them later. Returns the later ones,
-except in steps in which both are known to be equal: then nothing needs to wait for them."""
+Compute = Callable[[Mapping[int, Any]], dict[int, Any]]
+Shortcut = Callable[[Mapping[int, Any], Compute], dict[int, Any]]
+"""Returns what a function computes from some dense tensors. In steps in which it is known to leave
+them unchanged, nothing waits for it, and it may be given empty tensors in their place."""
 
 
 @dataclass(frozen=True)
@@ -159,7 +160,7 @@ class Framework(Protocol):
         """Return the tensors of ``trace``, or others; ``is_due(*numbers)`` decides in each step."""
 
     def shortcut_if(self, are_equal: Callable[[], bool]) -> Shortcut:
-        """Make a shortcut; each step asks ``are_equal`` at this point, before either exists."""
+        """Make a shortcut; each step asks ``are_equal`` at this point, before its tensors exist."""
 
     def call_if(self, is_due: Callable[[], bool], action: Action, variables: Sequence[Any]) -> None:
         """Call a function that reads and assigns these variables, in the steps when it is due."""

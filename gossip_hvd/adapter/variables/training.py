@@ -465,9 +465,12 @@ class VariablesTraining:
     ) -> dict[int, Any]:
         of_kind = self.framework.of_kind
         dense = {i: of_kind(DENSE, one, self._variables[i]) for i, one in gradients.items()}
-        all_reduce = partial(self._run, (GRADIENTS,), self._all_reduce, (), dense)
-        reduced = self.framework.run_if(self._needs_gradients, all_reduce, dense, [waited])
-        return shortcut(dense, reduced) if shortcut else reduced
+
+        def reduced(given: Mapping[int, Any]) -> dict[int, Any]:
+            all_reduce = partial(self._run, (GRADIENTS,), self._all_reduce, (), given)
+            return self.framework.run_if(self._needs_gradients, all_reduce, given, [waited])
+
+        return shortcut(dense, reduced) if shortcut else reduced(dense)
 
     def _may_update_early(self) -> bool:
         """Return whether each variable may be updated as soon as Horovod has averaged its gradient.

@@ -189,7 +189,7 @@ class Torch:
 
     def shortcut_if(self, are_equal: Callable[[], bool]) -> Shortcut:
         """Make one that is never taken, since the program computes in its own order."""
-        return lambda _, later: later
+        return lambda tensors, compute: compute(tensors)
 
     def call_if(self, is_due: Callable[[], bool], action: Action, variables: Sequence[Any]) -> None:
         """Call a function if it is due."""
