@@ -319,10 +319,10 @@ def _for_verdict(state: PolicyState, allowed: list[ExchangeConfig]) -> ExchangeC
 
 def _is_gossip_near(state: PolicyState, review: Review, estimates: Estimates) -> bool:
     """Whether late machines may soon call for gossip; a few steps show rare stalls only roughly."""
-    gossips = [one for one in state.candidates if not one.method and _is_allowed(one, review)]
-    if review.job.late is None or not gossips:
+    if review.job.late is None:
         return False
-    return min(map(estimates.cost, gossips)) < EVIDENT * estimates.cost(state.kept)
+    gossips = (one for one in state.candidates if not one.method and _is_allowed(one, review))
+    return any(estimates.cost(one) < EVIDENT * estimates.cost(state.kept) for one in gossips)
 
 
 def _is_worth_a_trial(

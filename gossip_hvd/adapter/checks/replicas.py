@@ -34,7 +34,7 @@ class Replicas(Check):
     """Compares this rank's sketches with those of its children."""
 
     topic, reads = "weights", Values.WEIGHTS
-    _is_due = _differed = False
+    _is_due = _differed = _awaits_merge = False
     _trained = False  # whether another optimizer has left the replicas apart before the start
 
     def start(self) -> bool:
@@ -134,11 +134,13 @@ class Replicas(Check):
     def _warn_of(self, other: int, where: str, count: int) -> None:
         first, second = sorted((self.sampler.rank, other))
         if count <= START:
-            gossips = not self.sampler.chooses_method
-            topic = "start" if gossips else "drift"  # An all-reduce would report it again as that.
-            self.checks.warn(topic, began_apart(first, second, where, gossips=gossips))
+            self._awaits_merge = merges = self.sampler.chooses_method
+            self.checks.warn("start", began_apart(first, second, where, gossips=not merges))
+            if merges and (engine := self.sampler.engine):
+                engine.replicas.expect_difference()
         elif not self._differed:
-            self.checks.warn("drift", drifted(first, second, where, count))
+            if not self._awaits_merge:  # Otherwise the cause has been named.
+                self.checks.warn("drift", drifted(first, second, where, count))
             self.sampler.send([0], self.topic)  # Rank 0 tells all ranks.
 
 

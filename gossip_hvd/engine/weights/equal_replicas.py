@@ -50,7 +50,7 @@ class EqualReplicas:
     def __init__(self, rounds: RoundRunner) -> None:
         self._rounds = rounds
         self.may_differ = self.needs_merge = self.is_unexpected = self.weights_differ = False
-        self._ends_every_step = self._is_watched = self._is_vote_due = False
+        self._ends_every_step = self._is_watched = self._is_vote_due = self._knows_cause = False
         self._awaits_broadcast: Callable[[], bool] = lambda: False
         self._period, self._steps = PERIOD, 0
         self._sample: tuple[int, Array] | None = None  # with the number of the next round
@@ -77,6 +77,10 @@ class EqualReplicas:
     def suspect(self) -> None:
         """Note that the ranks may have got replicas of their own; all ranks must call."""
         self.may_differ |= self._is_watched and self._rounds.number > 0
+
+    def expect_difference(self) -> None:
+        """Note that this rank has named a cause of different replicas; the next vote tells all."""
+        self._knows_cause = True
 
     def count_step(self) -> None:
         """Count a step that this rank has not skipped."""
@@ -121,7 +125,8 @@ class EqualReplicas:
         """Return whether a rank is absent, whether one expects a difference, and if one shows."""
         taken_before, sample = self._sample or (-1, np.empty(0))
         parts = np.array_split(sample, PARTS)
-        flags = is_absent, self.may_differ, taken_before != number, self._steps, -self._steps
+        expects, self._knows_cause = self.may_differ or self._knows_cause, False
+        flags = is_absent, expects, taken_before != number, self._steps, -self._steps
         norms = [float(np.linalg.norm(part)) for part in parts]
         sums = [float(part.sum()) for part in parts]
         largest, spread = yield from largest_and_spread(self._rounds, [*flags, *norms], sums)

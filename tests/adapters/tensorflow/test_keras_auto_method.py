@@ -111,3 +111,16 @@ def test_a_tape_chooses_among_the_all_reduces(me: Rank) -> None:
             step(inputs.astype(np.float32))
     assert len(set(me.gather(model.get_weights()[0].tobytes()))) == 1
     assert any("levels=5" in line and "a gradient tape" in line for line in told)
+
+
+@on_ranks(GRAPH)
+def test_a_tape_without_a_broadcast_is_told_of_it_and_promised_no_merge(me: Rank) -> None:
+    tf, tapes = import_module("tensorflow"), import_module("gossip_hvd.tensorflow")
+    weights = tf.Variable(np.random.default_rng(me.rank).normal(size=WIDTH))
+    with warned(me, "still have different weights", "not broadcast at the start"):
+        for _ in range(8):
+            with tf.GradientTape() as tape:
+                loss = tf.reduce_mean(tf.square(weights))
+            tape = tapes.DistributedGradientTape(tape, method="auto")
+            weights.assign_sub(0.1 * tape.gradient(loss, [weights])[0])
+    assert len(set(me.gather(weights.numpy().tobytes()))) == 2

@@ -21,6 +21,7 @@ from warned import warned
 import gossip_hvd.torch as hvd
 from gossip_hvd import messages
 from gossip_hvd.adapter.host_reduction import HostReduction
+from gossip_hvd.engine.weights.equal_replicas import PERIOD
 from gossip_hvd.methods import Crossover
 from gossip_hvd.tuning.config import ExchangeConfig, HostLibrary, candidates
 from gossip_hvd.tuning.messages import METHOD_AUTO, MeasuredChoice, announcement, describe
@@ -110,6 +111,19 @@ def test_a_missing_broadcast_gets_one_warning_that_does_not_speak_of_gossip(me: 
         with mock.patch.object(hvd, "broadcast_parameters"):
             run = wrapped()
         train(*run, steps=6)
+
+
+@on_ranks([Job(2)])
+def test_the_warning_of_a_missing_broadcast_hides_no_later_drift(me: Rank) -> None:
+    torch.manual_seed(me.rank)
+    with scripted({}):
+        with warned(me, "began training with different weights"):
+            with mock.patch.object(hvd, "broadcast_parameters"):
+                model, optimizer = wrapped()
+            train(model, optimizer, steps=8)
+        with warned(me, "still had different weights", "has merged"):
+            model.weight.data += me.rank
+            train(model, optimizer, steps=PERIOD)
 
 
 @on_ranks([Job(2)])

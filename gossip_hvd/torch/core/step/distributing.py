@@ -50,7 +50,8 @@ def distribute(
     chosen, engine, start = choose(
         method, options, partial(blocks, options.get("timing")), segments
     )
-    _refuse_searches(optimizer, chosen, start.method, current.scope, len(current.cluster.nodes))
+    name = engine.typed_name(chosen)
+    _refuse_searches(optimizer, chosen, name, current.scope, len(current.cluster.nodes))
     _refuse_ascent(optimizer, chosen)
     with collector_paused():
         gossip = front(
@@ -59,7 +60,7 @@ def distribute(
     if not gossip._model.factory.facts.is_linear:
         _warn_of_uneven_nodes(gossip._model)
     start.announce(len(current.cluster.nodes))
-    chooses_timing = start.timing == "auto" and start.method != "auto"
+    chooses_timing = start.timing == "auto" and not engine.is_auto_method
     if chooses_timing and not why_it_blocks(chosen) and (why := blocks("auto", chosen)):
         tell_why_no_overlap(why, len(current.cluster.nodes))
     return gossip
