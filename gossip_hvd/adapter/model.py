@@ -333,9 +333,10 @@ class Model:
     ) -> Array | None:
         """Return what ``FiniteVote.run`` has found; None if this step has no vote."""
         vote = self.engine.finite_vote
+        vote.reads.here = has_read
         if not vote.is_due(number):
             return None
-        steps = vote.run(number, find_flags, has_read=has_read)
+        steps = vote.run(number, find_flags)
         self.driver.run(self.engine, steps, self.session.world.rank)
         return vote.found
 

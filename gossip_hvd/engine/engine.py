@@ -101,7 +101,8 @@ class Engine:
             self.lr_correction = FactorExchange(self.rounds, corrected_model)
         self.samples_of: Callable[[int], float] | None = None
         self.tuner = tuner or Tuner()
-        self.replicas, self.finite_vote = EqualReplicas(self.rounds), FiniteVote(self.rounds)
+        self.replicas = EqualReplicas(self.rounds)
+        self.finite_vote = FiniteVote(self.rounds, self.tuner.script_reads_gradients)
         self._checks = LoopChecks(self.rounds, enabled=checks)
         self._changes = WeightChanges(self.rounds, self._checks, tuned=self.tuner.changes_options)
         self._backward_blocks = False

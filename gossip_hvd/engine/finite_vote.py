@@ -4,8 +4,8 @@ Under all-reduce they all see that, and a script that reads its gradients relies
 scale, its schedule and its count of steps stay equal only if all ranks skip the same steps.
 
 A vote is a barrier, so only a job whose script reads its gradients on some rank votes in every
-step. The same vote tells the ranks whether it does. Other jobs vote in their first step of gossip,
-and seldom after that.
+step. The first votes of gossip tell the ranks whether it does. If it begins to read later, they
+learn that from the tuner's ``BackgroundVote``, for which nobody waits.
 """
 
 from __future__ import annotations
@@ -15,15 +15,13 @@ from collections.abc import Callable
 import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.autotune.votes import SharedFlag
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.vote import Agreement, largest_by_root
 from gossip_hvd.transport.exchange import tag_of
 
 PURPOSE = "say whether their gradients are finite"
-
-PERIOD = 64
-"""Rounds between two votes of a job whose script has not read its gradients so far."""
 
 FIRST_VOTES = 2
 """A job that is resumed under gossip knows only in its second step whether the script reads."""
@@ -38,19 +36,27 @@ CHUNK = 7
 class FiniteVote:
     """The votes of one model on one rank.
 
+    Args:
+        rounds: the engine's.
+        reads: whether the script has ever read its gradients before a step.
+
     Attributes:
-        is_on: whether the job votes in every step of gossip; equal on all ranks.
         found: the flags that any rank has set in the last vote; None if nodes changed meanwhile.
     """
 
-    def __init__(self, rounds: RoundRunner) -> None:
-        self._rounds = rounds
+    def __init__(self, rounds: RoundRunner, reads: SharedFlag) -> None:
+        self._rounds, self.reads = rounds, reads
         self.found: Array | None = None
         self.restart()
 
+    @property
+    def is_on(self) -> bool:
+        """Whether the job votes in every step of gossip; equal on all ranks."""
+        return self.reads.anywhere
+
     def restart(self) -> None:
         """Forget what the ranks have agreed on, since the nodes have changed."""
-        self.is_on, self._votes_due = False, FIRST_VOTES
+        self.reads.anywhere, self._votes_due = False, FIRST_VOTES
 
     def note_all_reduce(self) -> None:
         """Vote in the first step of any gossip that follows this round."""
@@ -62,26 +68,25 @@ class FiniteVote:
         # Before the first round of their view, ranks may still be in different views.
         if rounds.method.needs.replicated or rounds.alone or number <= rounds.scheduler.start:
             return False
-        return self.is_on or self._votes_due > 0 or number % PERIOD == 0
+        return self.is_on or self._votes_due > 0
 
-    def run(self, number: int, find_flags: Callable[[], Array], *, has_read: bool) -> Steps:
+    def run(self, number: int, find_flags: Callable[[], Array]) -> Steps:
         """Set ``found``; all ranks must call, if the vote ``is_due``.
 
         Args:
             number: of the round that follows these gradients.
             find_flags: returns what is not finite in this rank's gradients, as booleans.
-            has_read: whether this rank's script has ever read its gradients before a step.
         """
         self.found = None
-        steps = self._vote(number, find_flags(), has_read=has_read)
+        steps = self._vote(number, find_flags())
         return self._rounds.membership.guard(steps, rest=lambda: iter(()))
 
-    def _vote(self, number: int, flags: Array, *, has_read: bool) -> Steps:
-        votes = np.append(flags, has_read)
+    def _vote(self, number: int, flags: Array) -> Steps:
+        votes = np.append(flags, self.reads.here)
         for subject in self._any_rank(number, votes):
             self._rounds.poll()  # A peer may need a delayed round before it gets here.
             yield subject
-        self.is_on |= bool(votes[-1])
+        self.reads.anywhere |= bool(votes[-1])
         self._votes_due = max(0, self._votes_due - 1)
         self.found = votes[:-1].reshape(flags.shape)
 

@@ -26,8 +26,9 @@ class VotingJob(TolerantJob):
     def run(self, engine, operation):
         yield from operation
         vote, number, rank = engine.finite_vote, engine.reductions - 1, engine.rank
+        vote.reads.here = rank in (1, 2)
         if engine.pending and vote.is_due(number):
-            steps = vote.run(number, lambda: np.arange(5) == rank, has_read=rank in (1, 2))
+            steps = vote.run(number, lambda: np.arange(5) == rank)
             yield from engine.membership.guard(steps)
             self.results[number][rank] = vote.found
 

@@ -28,7 +28,7 @@ def scripted(schedule):
 
     A job begins with our exact all-reduce, unless the schedule has round 0.
     """
-    restart = Tuner.restart
+    restart, own_after_round = Tuner.restart, Tuner._after_round
 
     def begin(tuner, rounds, chosen=None):
         restart(tuner, rounds, chosen)
@@ -37,9 +37,11 @@ def scripted(schedule):
             tuner._reconfigure(tuner.state.present)
 
     def after_round(tuner, number):
+        yield from own_after_round(tuner, number)
         if name := schedule.get(number + 1):
             yield from tuner._enter(PolicyState.start(tuner.state.candidates, config_named(name)))
 
     first = schedule.get(0, "allreduce")
-    with mock.patch.multiple(Tuner, restart=begin, _after_round=after_round, awaits_review=False):
+    changes = {"restart": begin, "_after_round": after_round, "_review": lambda _: iter(())}
+    with mock.patch.multiple(Tuner, **changes, awaits_review=False):
         yield

@@ -32,6 +32,7 @@ from gossip_hvd.engine.autotune.votes import (
     PURPOSE,
     BackgroundVote,
     LatenessVote,
+    SharedFlag,
     no_messages,
     vote,
 )
@@ -139,6 +140,7 @@ class Tuner:
         state: the policy's, from ``restart`` on, and only with ``auto``.
         overlaps_only_if_auto: whether this optimizer would block under ``timing="backward"``.
         is_out_of_data: whether this rank only follows the steps of others, as in ``join``.
+        script_reads_gradients: for ``FiniteVote``; each ``BackgroundVote`` spreads it.
     """
 
     rounds: RoundRunner
@@ -160,7 +162,7 @@ class Tuner:
         self._auto, self._ratio, self.optimizer = auto, ratio, optimizer
         self._job, self.timer = job or JobTuners(), timer or RoundTimer()
         self._job.add(self)
-        self.steps = OptimizerSteps()
+        self.steps, self.script_reads_gradients = OptimizerSteps(), SharedFlag()
         self._evidence = self._reviewed = Evidence()  # this rank's; all ranks' at the last decision
         self._gossips = self._has_chosen = False
         self._lost = 0.0
@@ -372,7 +374,8 @@ class Tuner:
             yield from self._review()
         can_find = self._chooses_method and self.state.present.method != HOST
         if number % ALARM == 0 and can_find and self._auto is not None:
-            self._alarm = BackgroundVote(self.rounds.ctx, self._auto.number, self._has_news())
+            answers = self._has_news(), self.script_reads_gradients.here
+            self._alarm = BackgroundVote(self.rounds.ctx, self._auto.number, answers)
 
     def _has_news(self) -> bool:
         """Whether this rank knows of a new finding, or of another choice of the leader."""
@@ -383,7 +386,9 @@ class Tuner:
     def _hear_alarm(self) -> Generator[Subject, None, bool]:
         yield from self.finish_vote()
         alarm, self._alarm = self._alarm, None
-        return alarm is not None and alarm.result
+        has_news, reads_gradients = alarm.results if alarm else (False, False)
+        self.script_reads_gradients.anywhere |= reads_gradients
+        return has_news
 
     def finish_vote(self) -> Steps:
         """Complete the messages under way; all ranks must call."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Iterator
+from collections.abc import Collection, Generator, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
@@ -70,26 +71,34 @@ def no_messages() -> Generator[Subject, None, None]:
     yield from ()
 
 
+@dataclass
+class SharedFlag:
+    """Whether something holds on this rank, and whether all ranks know that it does on some."""
+
+    here: bool = False
+    anywhere: bool = False
+
+
 class BackgroundVote:
-    """Finds whether any rank says yes, while the job trains on. It is no barrier.
+    """Finds for each question whether any rank says yes, while the job trains on: no barrier.
 
     Args:
         ctx: this rank's.
         model_number: equal on all ranks; a later model gets the wire of a deleted one.
-        yes: this rank's answer.
+        answers: this rank's.
     """
 
-    def __init__(self, ctx: RankContext, model_number: int, yes: bool) -> None:
-        self._answer = np.array([yes])
+    def __init__(self, ctx: RankContext, model_number: int, answers: Sequence[bool]) -> None:
+        self._answers = np.array(answers)
         tag = tag_of("vote", 0, 0, FIRST_TAG + model_number % TAGS)
         agreement = Agreement(ctx, 0, "say what their checks have found", in_node=False)
-        self._steps = largest_by_root(ctx, agreement, self._answer, tag)
+        self._steps = largest_by_root(ctx, agreement, self._answers, tag)
         self.poll()
 
     @property
-    def result(self) -> bool:
-        """Whether any rank has said yes; it holds after ``finish``."""
-        return bool(self._answer[0])
+    def results(self) -> list[bool]:
+        """For each question, whether any rank has said yes; they hold after ``finish``."""
+        return [bool(one) for one in self._answers]
 
     def poll(self) -> None:
         """Move the messages, without waiting."""

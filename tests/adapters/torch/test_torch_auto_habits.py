@@ -202,18 +202,18 @@ def test_a_loss_scaler_and_a_schedule_that_waits_for_it_are_those_of_horovod(me:
 def test_a_script_pays_for_votes_only_once_some_rank_reads_its_gradients(me: Rank) -> None:
     run = finite_vote.FiniteVote.run
     counting = mock.patch.object(finite_vote.FiniteVote, "run", autospec=True, side_effect=run)
-    with scripted({4: "gossip"}), counting as votes, mock.patch.object(finite_vote, "PERIOD", 16):
+    with scripted({4: "gossip"}), counting as votes:
         script = Script(me)
-        script.train(20)
-        assert [call.args[1] for call in votes.call_args_list] == [4, 5, 16]
+        script.train(68)
+        assert [call.args[1] for call in votes.call_args_list] == [4, 5]
         assert not script.engine.finite_vote.is_on
         script.loss().backward()
         if me.rank == 1:
             assert script.gradient.norm() > 0
             assert type(script.model[0].bias.grad) is torch.Tensor
         script.optimizer.step()
-        script.train(14)
-        assert [call.args[1] for call in votes.call_args_list][3:] == [32, 33, 34]
+        script.train(15)
+        assert [call.args[1] for call in votes.call_args_list][2:] == [81, 82, 83]
 
 
 @on_ranks([Job(2)])

@@ -47,20 +47,20 @@ def distribute(
     advise_for_attach(reduction.as_ddp)
     stop_watching()
     blocks = partial(_why_no_overlap, type(optimizer), [p for _, p in named])
-    chosen, engine, start = choose(
+    chosen, common, start = choose(
         method, options, partial(blocks, options.get("timing")), segments
     )
-    name = engine.typed_name(chosen)
+    name = common.typed_name(chosen)
     _refuse_searches(optimizer, chosen, name, current.scope, len(current.cluster.nodes))
     _refuse_ascent(optimizer, chosen)
     with collector_paused():
         gossip = front(
-            current, optimizer, named, reduction, engine, chosen, segments, offered, weight_copies
+            current, optimizer, named, reduction, common, chosen, segments, offered, weight_copies
         )
     if not gossip._model.factory.facts.is_linear:
         _warn_of_uneven_nodes(gossip._model)
     start.announce(len(current.cluster.nodes))
-    chooses_timing = start.timing == "auto" and not engine.is_auto_method
+    chooses_timing = start.timing == "auto" and not common.is_auto_method
     if chooses_timing and not why_it_blocks(chosen) and (why := blocks("auto", chosen)):
         tell_why_no_overlap(why, len(current.cluster.nodes))
     return gossip
