@@ -59,7 +59,7 @@ PUNCTUAL, STALLING = Row(AUTO_METHOD, "none"), Row(AUTO_METHOD, "pauses", SEEDS)
 ROWS = (
     PUNCTUAL,
     PUNCTUAL._replace(nodes=2),  # Each has a core, as in a real job.
-    Row(AUTO_METHOD, "jitter"),
+    Row(AUTO_METHOD, "jitter", SEEDS),
     STALLING,
     Row(f"Keras: {AUTO_METHOD}", "jitter", baseline="Keras: Horovod"),
     Row(f"Keras: {AUTO_METHOD}", "pauses", baseline="Keras: Horovod"),
