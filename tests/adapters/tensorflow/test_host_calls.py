@@ -8,7 +8,7 @@ import tensorflow as tf
 
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
-from gossip_hvd.tensorflow.host_calls import call_with_variables, run_on_host
+from gossip_hvd.tensorflow.host_calls import call_with_variables, run_on_host, shortcut_in_graph
 from gossip_hvd.tensorflow.variable_memory import TensorFlowMemory, field_of
 
 
@@ -23,6 +23,29 @@ def test_a_call_is_ordered_with_every_variable_that_the_graph_has_used():
         return weight + 0
 
     assert step(tf.ones([256, 256])) == 257
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_shortcut_that_is_taken_leaves_no_tensor_with_the_later_computation(is_open):
+    """An update could not reuse the memory of a gradient that something still waits with."""
+    given = {0: np.arange(6.0).reshape(2, 3), 1: np.float32(7)}
+
+    @tf.function(autograph=False)
+    def step(tensors):
+        held = []
+
+        def doubled(tensors):
+            held.append(tf.size(tensors[0]))
+            return {i: 2 * one for i, one in tensors.items()}
+
+        found = shortcut_in_graph(lambda: is_open)(tensors, doubled)
+        assert [one.shape for one in found.values()] == [(2, 3), ()]
+        return found, held[0]
+
+    found, held = step({i: tf.constant(one) for i, one in given.items()})
+    assert held == (0 if is_open else 6)
+    for i, one in given.items():
+        np.testing.assert_array_equal(found[i], one if is_open else 2 * one)
 
 
 def step_that_doubles_gradients(is_traced):
