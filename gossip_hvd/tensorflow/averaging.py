@@ -95,7 +95,7 @@ def _average(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
                 name = _unique(f"{how.prefix}_{how.names[i]}")
                 result[i] = _average_sparse(gradients[i], how, name)
             before = [result[i].values, result[i].indices] if how.in_order else []
-        for group in _groups(dense, how.groups):
+        for group in _split_by_dtype(_groups(dense, how.groups), gradients):
             name = _unique(f"{how.prefix}_{how.names[group[0]]}")
             with tf.control_dependencies(before):
                 averaged = _average_dense([gradients[i] for i in group], how, name)
@@ -136,6 +136,15 @@ def _groups(positions: Sequence[int], groups: int | tuple[tuple[Any, ...], ...])
         groups = 1 if tf.executing_eagerly() else len(positions)
     cuts = [i * len(positions) // max(groups, 1) for i in range(groups + 1)]
     return [list(positions[a:b]) for a, b in pairwise(cuts) if b > a]
+
+
+def _split_by_dtype(groups: list[list[int]], gradients: Sequence[Any]) -> list[list[int]]:
+    """Return a part of each group for each of its dtypes; an operation of Horovod has only one."""
+    parts: dict[tuple[int, Any], list[int]] = {}
+    for number, group in enumerate(groups):
+        for i in group:
+            parts.setdefault((number, gradients[i].dtype), []).append(i)
+    return [*parts.values()]
 
 
 def _unique(name: str) -> str:
