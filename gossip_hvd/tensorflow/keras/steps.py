@@ -21,6 +21,7 @@ from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.arguments import passes_of
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.computed import averaged
+from gossip_hvd.tensorflow.keras.traced_scale import needs_second_trace, note_scaled_loss
 from gossip_hvd.tensorflow.keras.unaveraged import stepping
 from gossip_hvd.tensorflow.keras.versions import RELEASE, ops, version_of
 
@@ -138,7 +139,7 @@ class Keras3Step(_Base):  # type: ignore[misc]
             variables = self._trainable_variables
         wanted: list[Any] = list(variables)
         if not self.built:
-            with outside_the_trace(wanted):
+            with nullcontext() if needs_second_trace(self) else outside_the_trace(wanted):
                 version_of(self).build(self, wanted)
             self.built = True
         if not self._trainable_variables:  # A wrapper's ``build`` may build the inner one only.
@@ -150,6 +151,7 @@ class Keras3Step(_Base):  # type: ignore[misc]
         """Keras's ``scale_loss``, the only method that is given the loss."""
         self._note_loss(loss)
         self._expect_step()
+        note_scaled_loss(self)
         return super().scale_loss(loss)
 
     def stateless_apply(self, *args: Any, **kwargs: Any) -> NoReturn:

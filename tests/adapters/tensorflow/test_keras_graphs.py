@@ -14,6 +14,7 @@ from any_keras import keras
 from keras_models import FEATURES, LAYERS, compiled, data, lines, on, sgd, small, values
 from rank import Rank
 from ranks import Job, on_ranks
+from warned import warned
 
 import gossip_hvd.keras as hvd
 import gossip_hvd.tensorflow as hvd_tf
@@ -274,3 +275,70 @@ def test_the_first_step_is_traced_once_and_adds_few_operations_for_a_variable(me
         (_, plain_deep), (_, plain_shallow) = (operations(n, lambda one: one) for n in (10, 8))
     assert traces == 1
     assert (deep - shallow) - (plain_deep - plain_shallow) <= 4 * 6  # four more variables
+
+
+@pytest.mark.keras3
+@on_ranks(PAIR)
+def test_a_loss_scale_that_changes_leaves_the_steps_of_a_graph_as_they_are(me: Rank) -> None:
+    """The optimizer is built in the first trace, after it has scaled the loss."""
+
+    def updates(method, *, by_fit):
+        model = keras.Sequential([keras.Input((1,)), LAYERS.Dense(1, None, False, "zeros")])
+        scaler = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(1.0), 64.0, 2)
+        optimizer, ones = hvd.DistributedOptimizer(scaler, method=method), tf.ones((1, 1))
+        model.compile(optimizer, lambda _, output: output)
+
+        @tf.function
+        def step():
+            with tf.GradientTape() as tape:
+                loss = optimizer.scale_loss(tf.reduce_sum(model(ones)))
+            optimizer.apply(tape.gradient(loss, model.weights), model.weights)
+
+        weights = [0.0]
+        for _ in range(6):
+            model.train_on_batch(ones, ones) if by_fit else step()
+            weights.append(model.get_weights()[0].item())
+        hvd.average_variables(model.weights)
+        assert optimizer.dynamic_scale.numpy() == 8 * 64
+        return np.diff(weights)
+
+    for method, by_fit in (("auto", True), ("crossover", False)):
+        with lines() as told:
+            np.testing.assert_allclose(updates(method, by_fit=by_fit), -1, rtol=1e-6)
+        assert not any("loss scale" in line for line in told)
+
+
+@pytest.mark.keras3
+@on_ranks(PAIR)
+def test_a_function_that_keeps_the_initial_loss_scale_is_named(me: Rank) -> None:
+    """Keras alone has this fault too, if another function applies the gradients."""
+
+    def train(*, builds_first):
+        weights = [keras.Variable([0.0])]
+        scaler = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(1.0))
+        optimizer = hvd.DistributedOptimizer(scaler, method="auto")
+        if builds_first:
+            optimizer.build(weights)
+
+        @tf.function
+        def gradients():
+            with tf.GradientTape() as tape:
+                loss = optimizer.scale_loss(tf.reduce_sum(weights[0]))
+            return tape.gradient(loss, weights)
+
+        tf.function(lambda found: optimizer.apply(found, weights))(gradients())
+
+    with warned(me):
+        train(builds_first=True)
+    with warned(me, "keeps the initial loss scale", "optimizer.build"):
+        train(builds_first=False)
+
+
+@on_ranks(PAIR)
+def test_an_eager_step_averages_gradients_of_several_dtypes(me: Rank) -> None:
+    variables = [tf.Variable(tf.zeros(3, dtype)) for dtype in ("float32", "float64", "float32")]
+    with tf.GradientTape() as tape:
+        loss = (1 + me.rank) * sum(tf.cast(tf.reduce_sum(one), "float32") for one in variables)
+    gradients = hvd_tf.DistributedGradientTape(tape, method="auto").gradient(loss, variables)
+    assert [one.dtype for one in gradients] == [one.dtype for one in variables]
+    np.testing.assert_array_equal(gradients, 1.5)

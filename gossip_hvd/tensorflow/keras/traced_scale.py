@@ -1,0 +1,47 @@
+"""Keeps a graph from scaling the loss by a constant while the optimizer's loss scale changes.
+
+``scale_loss`` is the one method of a step that precedes the optimizer's build. Until then, that of
+``LossScaleOptimizer`` uses the initial scale. Keras relies on ``tf.function`` to trace the step
+again, which it does only if that same function has made the optimizer's variables.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import keras
+
+from gossip_hvd import messages
+from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.step_listeners import StepListener
+from gossip_hvd.tensorflow.keras.backend import framework
+
+CONSTANT_SCALE = (
+    "a tf.function has traced optimizer.scale_loss before the optimizer was built, and does not "
+    "apply the gradients itself. So it keeps the initial loss scale, and the gradients are wrong "
+    "once that scale changes. Call optimizer.build(model.trainable_variables) first."
+)
+
+
+class _ConstantScaleWarning(StepListener):
+    def reduced(self, model: Model) -> None:
+        """Warn, since a step runs and no second trace has removed this listener."""
+        model.listeners.remove(_ConstantScaleWarning)
+        messages.warn(f"constant loss scale: {model.number}", CONSTANT_SCALE, where="job")
+
+
+def needs_second_trace(optimizer: Any) -> bool:
+    """Return whether a step that is traced before this optimizer's build may be wrong after it."""
+    return optimizer._original_class.scale_loss is not keras.optimizers.Optimizer.scale_loss
+
+
+def note_scaled_loss(optimizer: Any) -> None:
+    """Arrange for a warning if the last trace of ``scale_loss`` has found no scale to read."""
+    is_dynamic = isinstance(optimizer, keras.optimizers.LossScaleOptimizer)
+    if not (is_dynamic and framework().tracing() and hasattr(optimizer, "gossip")):
+        return
+    listeners = optimizer._gossip_adapter.model.listeners
+    if optimizer.built:
+        listeners.remove(_ConstantScaleWarning)
+    else:
+        listeners.add(_ConstantScaleWarning())
