@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import ssl
+import time
 from contextlib import closing, suppress
 
 import numpy as np
@@ -34,6 +35,23 @@ def test_the_same_secret_gives_the_same_certificate_and_no_file_holds_the_key() 
         tls_of.__wrapped__(SECRET).arguments[0] == certificate != tls_of(SECRET + "x").arguments[0]
     )
     assert key.startswith("-----BEGIN ENCRYPTED PRIVATE KEY")
+
+
+def test_a_rank_that_closes_leaves_no_thread_in_a_handshake(stack, monkeypatch) -> None:  # noqa: F811
+    """Such a thread crashes the process if OpenSSL frees its memory at exit meanwhile."""
+    under_way = []
+
+    def slow_call(*_):
+        under_way.append(1)
+        time.sleep(0.2)
+        under_way.pop()
+        raise CallError("no answer")
+
+    monkeypatch.setattr(connect, "call", slow_call)
+    own, peers = listener(), stack.enter_context(listener())
+    with closing(Mesh(1, {0: peers.getsockname(), 1: own.getsockname()}, JOB, own)) as rank:
+        until([rank], lambda: under_way)
+    assert not under_way
 
 
 def test_another_secret_is_named_on_both_sides(served, caplog) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import resource
 import secrets
 import socket
+import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -64,6 +65,9 @@ FIRST_PAUSE, CONTROL_PAUSE, BULK_PAUSE = 0.005, 0.2, 2.0
 REVERSE_DELAY = 1.0
 """Seconds, up to twice as many, after which a rank calls a peer that was expected to call it."""
 
+LAST_CALLS = 1.0
+"""Seconds for which a rank that closes waits for its calls; one to a dead host may take longer."""
+
 TELL_EXCLUDED = 60.0
 """Seconds for which a rank that the others continue without is still called, to be told so."""
 
@@ -105,7 +109,7 @@ class Mesh(Links):
         self._size = len(addresses)
         self._met: set[int] = set()  # the peers with which there has been a connection
         self._calls_first: set[int] = set()  # the peers that this rank calls without a delay
-        self._calling: set[tuple[int, int]] = set()  # peer and stream
+        self._calling: dict[tuple[int, int], threading.Thread] = {}  # by peer and stream
         self._routes: dict[int, Endpoint] = {}  # by peer, where this rank calls it
         self._beats: dict[int, BeatReader] = {}  # by peer
         self._wants_beats = self._has_named_loss = False
@@ -179,6 +183,12 @@ class Mesh(Links):
         """Close all connections and the port; for its peers this rank has then ended."""
         self.server.close()
         super().close()
+        # At exit OpenSSL frees its memory, and a thread that is in a handshake then would crash.
+        with self._lock:
+            calls = {*self._calling.values()} - {threading.current_thread()}
+        deadline = time.monotonic() + LAST_CALLS
+        for thread in calls:
+            thread.join(max(0.0, deadline - time.monotonic()))
 
     def close_sockets(self) -> None:
         """See ``Links.close_sockets``."""
@@ -266,8 +276,7 @@ class Mesh(Links):
             if (peer, stream) not in self._calling and self._lacks(peer, stream):
                 # Python 3.12 may start no thread at exit; the peer then counts as silent.
                 with suppress(RuntimeError):
-                    start_thread("connect", self._call, peer, stream)
-                    self._calling.add((peer, stream))
+                    self._calling[peer, stream] = start_thread("connect", self._call, peer, stream)
 
     def _works(self, peer: int, stream: int) -> bool:
         if stream == BEATS:
@@ -292,7 +301,7 @@ class Mesh(Links):
             pause = min(2 * pause, longest)
             with self._lock:
                 if not self._lacks(peer, stream):
-                    self._calling.remove((peer, stream))
+                    del self._calling[peer, stream]
                     return
                 request |= {"to": peer, "instance": self.instances.get(peer), "stream": stream}
                 route = self._routes[peer]
