@@ -64,14 +64,18 @@ class Estimates:
         Waits for peers that are not known to be late are taken to be common to all candidates.
         Among punctual peers gossip is to save a wait for the link. So there it is not expected to
         take less processor time than the best all-reduce, nor than all of ours, unless a delay
-        would hide a long wait for the link.
+        would hide a long wait for the link. Among late ones it takes no less than other gossip.
         """
         overheads = {
             one: max(0.0, self._punctual_step(one) - self.model.punctual_step(one))
             for one in self._timings
         }
         alike = [seconds for one, seconds in overheads.items() if _run_same_code(one, config)]
-        common = 0.0 if self.model.late else min(s.wait_for_peers for s in self._timings.values())
+        if not self.model.late:
+            common = min(steps.wait_for_peers for steps in self._timings.values())
+        else:
+            gossips = [seconds for one, seconds in overheads.items() if not one.method]
+            common = 0.0 if config.method else min(gossips, default=0.0)
         overhead = min(alike, default=common)
         all_reduces = [one for one in self._timings if one.method]
         if config.method or self.model.late or not all_reduces:

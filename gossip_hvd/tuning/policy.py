@@ -356,16 +356,13 @@ def _promises_gain(config: ExchangeConfig, state: PolicyState, estimates: Estima
 
     A rank that waits for a core in its computation waits about as long for one in a round. That is
     no reason to give up accuracy by gossip. The replay of late machines leaves such waits out.
-    That replay also judges the trial, so gossip gets one against them if it would then be kept.
     """
     if config in state.timings and not _has_won(config, state, estimates):
         return False
     cost, steps = estimates.cost(config), state.timings[state.kept]
     queued = 0.0 if config.method or estimates.model.late else steps.queued
     noise = max(BRIEF, steps.error, queued)
-    begins_to_escape = estimates.model.late and state.kept.method and not config.method
-    gain = MARGIN if begins_to_escape else TOLERANCE
-    return estimates.cost(state.kept) > max(gain * cost, cost + noise)
+    return estimates.cost(state.kept) > max(TOLERANCE * cost, cost + noise)
 
 
 def _wants_gossip(state: PolicyState, estimates: Estimates) -> bool:

@@ -174,13 +174,10 @@ def test_if_the_first_steps_show_few_stalls_gossip_begins_soon_after_later_ones_
     assert run.train(TRIAL + 1).ran[-1] == "backward one"
 
 
-@pytest.mark.parametrize(("gain", "kept"), [(1.02, "host"), (1.04, "backward one")])
-def test_against_late_machines_gossip_gets_a_trial_if_it_would_be_kept(gain, kept):
-    model = link(1.0, 0.001, nodes=16, late=Lateness(1.0, 0.2, 0.2, 0.1, 0.1))
-    gossip = ExchangeConfig("backward", None, "one")
-    wait = gain * model._replace(chooses_method=True).steps_needed(gossip) * model.step(gossip) - 1
-    run = Run(model._replace(late=model.late._replace(all_nodes=wait))).train(100)
-    assert run.ran[-1] == kept
+def test_gossip_that_has_lost_against_late_machines_is_not_tried_again_with_fewer_bits():
+    """On a free link they save nothing, and the first trial has shown what else gossip costs."""
+    run = Run(link(0.32, 0.001, nodes=16, late=STALLS), extra=lambda one: 0.1 * (not one.method))
+    assert run.train(1000).order == ["host", "backward one", "host"]
 
 
 def test_late_machines_count_against_gossip_that_has_not_escaped_them():
