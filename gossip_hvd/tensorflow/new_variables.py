@@ -11,6 +11,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import tensorflow as tf
+from tensorflow.python.ops import resource_variable_ops
 
 from gossip_hvd.tensorflow.variable_memory import native
 
@@ -36,4 +37,7 @@ def _have_values(variables: Sequence[Any]) -> bool:
 
 
 def _create_plain_variable(create: Callable[..., Any], **arguments: Any) -> Any:
-    return create(**arguments | {"experimental_enable_variable_lifting": False})
+    try:
+        return create(**arguments | {"experimental_enable_variable_lifting": False})
+    except ValueError:  # A tf.function that has made a variable refuses more, even outside itself.
+        return resource_variable_ops.default_variable_creator_v2(**arguments)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from importlib import import_module
 from typing import Any, NoReturn
@@ -138,8 +138,12 @@ class Keras3Step(_Base):  # type: ignore[misc]
                 )
             variables = self._trainable_variables
         wanted: list[Any] = list(variables)
+        if not self.built and needs_second_trace(self) and framework().tracing():
+            with suppress(ValueError):  # A tf.function makes variables in its first call only.
+                version_of(self).build(self, wanted)
+                self.built = True
         if not self.built:
-            with nullcontext() if needs_second_trace(self) else outside_the_trace(wanted):
+            with outside_the_trace(wanted):
                 version_of(self).build(self, wanted)
             self.built = True
         if not self._trainable_variables:  # A wrapper's ``build`` may build the inner one only.

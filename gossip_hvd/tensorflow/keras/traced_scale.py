@@ -17,9 +17,9 @@ from gossip_hvd.adapter.step_listeners import StepListener
 from gossip_hvd.tensorflow.keras.backend import framework
 
 CONSTANT_SCALE = (
-    "a tf.function has traced optimizer.scale_loss before the optimizer was built, and does not "
-    "apply the gradients itself. So it keeps the initial loss scale, and the gradients are wrong "
-    "once that scale changes. Call optimizer.build(model.trainable_variables) first."
+    "a tf.function has traced optimizer.scale_loss before the optimizer was built, and is not "
+    "traced again. So it keeps the initial loss scale, and the gradients are wrong once that scale "
+    "changes. Call optimizer.build(model.trainable_variables) first."
 )
 
 

@@ -334,6 +334,23 @@ def test_a_function_that_keeps_the_initial_loss_scale_is_named(me: Rank) -> None
         train(builds_first=False)
 
 
+@pytest.mark.keras3
+@on_ranks(PAIR)
+def test_a_function_may_build_a_second_loss_scaler_as_in_earlier_releases(me: Rank) -> None:
+    @tf.function
+    def step(optimizer, weight):
+        with tf.GradientTape() as tape:
+            loss = optimizer.scale_loss(tf.reduce_sum(weight))
+        optimizer.apply(tape.gradient(loss, [weight]), [weight])
+
+    for words in ((), ("keeps the initial loss scale",)):
+        scaler = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(1.0))
+        optimizer, weight = hvd.DistributedOptimizer(scaler, method="auto"), tf.Variable([0.0])
+        with warned(me, *words):
+            step(optimizer, weight)
+        assert weight.numpy() == -1
+
+
 @on_ranks(PAIR)
 def test_an_eager_step_averages_gradients_of_several_dtypes(me: Rank) -> None:
     variables = [tf.Variable(tf.zeros(3, dtype)) for dtype in ("float32", "float64", "float32")]
