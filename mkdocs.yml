@@ -50,8 +50,6 @@ plugins:
             show_source: false
             show_bases: false
 
-not_in_nav: /*.md  # pages that only point on, for the messages of released versions
-
 nav:
   - Home: index.md
   - Guide:

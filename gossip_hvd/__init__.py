@@ -7,7 +7,6 @@ Importing this package does no work: pick an adapter, ``import gossip_hvd.torch 
 import sys
 from typing import Any
 
-from gossip_hvd.compat.moved import OldNames, todays, todays_name
 from gossip_hvd.errors import (
     ConfigError,
     GossipError,
@@ -20,18 +19,17 @@ from gossip_hvd.errors import (
     PlanError,
     StallError,
 )
+from gossip_hvd.horovod_only import HorovodOnlyFinder
 
 __version__ = "0.11.0"
 
 if sys.platform == "win32":
     raise ImportError("gossip_hvd does not run on Windows itself: install and run it inside WSL 2.")
 
-sys.meta_path.insert(0, OldNames())
+sys.meta_path.append(HorovodOnlyFinder())
 
 
 def __getattr__(name: str) -> Any:
-    if todays_name(f"{__name__}.{name}"):
-        return todays(f"{__name__}.{name}")
     if name == "run":
         raise AttributeError(
             "gossip_hvd.run does not exist: Horovod's run starts processes. Keep `import horovod` "

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 from launch import SLOWER
-from released.surface import TORCH
 
 import gossip_hvd
 
@@ -52,7 +51,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("buffer", "topology", "failures"),
     ("seeded_random", "schedules", "__init__"),
     ("addresses", "minimum_versions", "quantities", "serialization"),
-    ("advice", "errors", "compat", "messages", "profiling"),
+    ("advice", "errors", "horovod_only", "messages", "profiling"),
 )
 """All layers, the highest first. A unit may import units of lower layers, not of its own layer.
 
@@ -67,6 +66,11 @@ IMPORTERS = {
     "tensorflow": ("tensorflow/",),
     "keras": ("tensorflow/",),
     "rich": ("commands/",),
+}
+
+PUBLIC_IN_TORCH = {
+    *("accelerate", "compression", "distributed", "functions", "large_batch", "lightning"),
+    *("mpi_ops", "optimizer", "pytorch_lightning", "shuffle", "sync_batch_norm", "transformers"),
 }
 
 LAYER_OF = {unit: layer for layer, units in enumerate(reversed(LAYERS)) for unit in units}
@@ -152,7 +156,7 @@ def file_of(module: str) -> Path:
 
 def test_the_top_of_the_pytorch_adapter_holds_only_public_modules() -> None:
     found = {path.stem for path in (PACKAGE / "torch").glob("*.py")}
-    assert found - {*TORCH} == {"__init__"}
+    assert found - PUBLIC_IN_TORCH == {"__init__"}
 
 
 def test_every_unit_has_a_layer() -> None:

@@ -13,7 +13,6 @@ from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.adapter.step_listeners import StartCheck
 from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.compat.old_members import Rounds
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.saving.state import plain_state, set_state
 from gossip_hvd.engine.weights.consensus import copy_of_weights, mean_over_nodes, squared_distance
@@ -24,7 +23,7 @@ from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.tuning.messages import MeasuredChoice
 
 
-class Gossip(Rounds):
+class Gossip:
     """The gossip of one model on this rank: ``optimizer.gossip``.
 
     Its methods are for the time between two training steps. All ranks must call them together,

@@ -208,10 +208,6 @@ class EngineOptions:
         """Return the name by which messages call the job's method: the one that the user knows."""
         return AUTO if self.is_auto_method else method.name
 
-    def over(self, hosts: int) -> EngineOptions:
-        """The same options: none depends on the number of hosts; for older programs."""
-        return self
-
     def may_overlap(self, method: Method) -> bool:
         """Return whether this timing and a method let rounds start during backward."""
         if self.is_auto_method:  # Its all-reduce has no delay.

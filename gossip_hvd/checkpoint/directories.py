@@ -24,11 +24,8 @@ NUMBER = re.compile(r"(\d+(?:[-_:.]\d+)*)")
 
 
 def located(directory: str | Path) -> Path:
-    """A directory as the user means it: ``~`` is the home.
-
-    Earlier releases made a folder of that name. If the directory is there, the job goes on in it.
-    """
-    return Path(directory if os.path.exists(directory) else os.path.expanduser(directory))
+    """A directory as the user means it: ``~`` is the home."""
+    return Path(os.path.expanduser(directory))
 
 
 class Directory(NamedTuple):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import math
-import sys
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
@@ -19,7 +18,7 @@ from gossip_hvd.analysis.costs.trainable import count_weights, read_shapes
 from gossip_hvd.analysis.costs.unequal_machines import LARGEST_BATCH, UnequalMachines
 from gossip_hvd.analysis.costs.verdict import Situation
 from gossip_hvd.analysis.costs.wires import BITS
-from gossip_hvd.commands import peers, sites
+from gossip_hvd.commands import sites
 from gossip_hvd.commands.arguments import (
     SEGMENTS,
     home_path,
@@ -64,28 +63,6 @@ EXACT_OVERHEAD = 0.3
 
 PCIE = "12GB/s"
 """Between a GPU and its host, unless the user says otherwise: PCIe 3.0 with 16 lanes."""
-
-OF_LINKS = ("bandwidth", "latency", "round_trip", "pcie", "measured", "sites", "uplink")
-OF_COSTS = (
-    "machines",
-    "model_mb",
-    "weights",
-    "lora_rank",
-    "lora_targets",
-    "compute_ms",
-    "local",
-    "late",
-    "speeds",
-    "batch_size",
-    "framework",
-    "optimizer",
-    "device",
-    "equal_gradients",
-    "node_loss",
-    *OF_LINKS,
-)
-OF_PEERS = ("method", "nodes", "rounds", "segments", "seed")
-"""In the first release ``plan`` had only these arguments, and did what ``peers`` does."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -143,9 +120,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--method", metavar="A,B", help="add a table of these, such as crossover,gossip_pga")
     add("--json", action="store_true", help="print every combination as JSON")
     add("--all", action="store_true", help="add a table of every method and timing")
-    earlier = parser.add_argument_group("deprecated: without a model, plan does what `peers` does")
-    earlier.add_argument("--rounds", type=whole(), help="see peers")
-    earlier.add_argument("--seed", type=int, help="see peers")
 
 
 def _machine_speeds(text: str) -> tuple[float, ...]:
@@ -160,8 +134,6 @@ def _machine_speeds(text: str) -> tuple[float, ...]:
 def run(given: argparse.Namespace) -> int:
     """Print the verdict, and on request the predictions of all methods."""
     refuse_unknown()
-    if not (given.json or given.all) and all(getattr(given, name) is None for name in OF_COSTS):
-        return _as_peers(given)
     given.nodes = given.machines or given.nodes
     unequal = _unequal_machines(given)
     trainable = _trainable_weights(given)
@@ -205,20 +177,6 @@ def _defaults(given: argparse.Namespace) -> list[str]:
     if given.latency is None and given.round_trip is None:
         found.append("--round-trip (0.1ms)")
     return found
-
-
-def _as_peers(given: argparse.Namespace) -> int:
-    """Run a command line of the first release."""
-    parser = argparse.ArgumentParser()
-    peers.add_arguments(parser)
-    parser.set_defaults(**{n: v for n in OF_PEERS if (v := getattr(given, n)) is not None})
-    code = peers.run(parser.parse_args([]))
-    print(
-        "gossip_hvd: `plan` without a model is deprecated: `peers` prints this. For what a step "
-        f"costs, give --model-mb and --compute-ms:\n{EXAMPLE}",
-        file=sys.stderr,
-    )
-    return code
 
 
 def _unequal_machines(given: argparse.Namespace) -> UnequalMachines | None:
@@ -278,8 +236,6 @@ def _situation(given: argparse.Namespace, unequal: UnequalMachines | None) -> Si
     """The job and the cluster; an argument beats what was measured."""
     if given.model_mb is None or given.compute_ms is None:
         raise ConfigError(f"plan: expected --model-mb and --compute-ms, as in: {EXAMPLE}")
-    if given.rounds is not None or given.seed is not None:
-        raise ConfigError("plan: --rounds and --seed are expected by `peers`, not with a model.")
     measured = None if given.measured is None else Measured.read(given.measured)
     known = measured or Measured(4, 1, Speeds.of_link(10e9))
     sizes = _sites(given, known)

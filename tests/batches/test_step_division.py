@@ -7,6 +7,7 @@ import random
 
 import pytest
 
+from gossip_hvd.batches.shares import divide
 from gossip_hvd.batches.speed_meter import SpeedMeter, Timing
 from gossip_hvd.batches.step_division import StepDivision, StepShape, require_same_step
 from gossip_hvd.errors import ConfigError
@@ -135,3 +136,16 @@ def test_a_share_is_the_smallest_at_one_pass():
     shapes = dict.fromkeys((0, 1), StepShape(1, 4, 4))
     assert not StepDivision(shapes, {0: 1, 1: 1}).has_smallest_share
     assert StepDivision(shapes, {0: 3, 1: 1}).has_smallest_share
+
+
+@pytest.mark.parametrize("speeds", [(1, 1), (1, 1.1), (3, 1), (1, 0.6), (1, 1, 1), (1, 2, 4)])
+def test_no_pass_is_larger_than_its_share_at_declared_speeds(speeds):
+    machines = range(len(speeds))
+    for size in range(2 * len(speeds), 25):
+        shapes = dict.fromkeys(machines, StepShape(1, size, 1))
+        division = StepDivision(shapes, dict(enumerate(speeds)), has_declared_speeds=True)
+        shares = divide(size, speeds, [size] * len(speeds), 2)
+        for rows in range(2 * len(speeds), size + 1):
+            parts = [division.pieces(machine, [rows])[0].rows for machine in machines]
+            assert [row for part in parts for row in part] == [*range(rows)]
+            assert all(len(part) <= share for part, share in zip(parts, shares, strict=True))

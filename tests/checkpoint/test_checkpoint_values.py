@@ -141,12 +141,8 @@ def test_a_link_is_the_same_directory_and_another_working_directory_is_not(
     assert not Directory.of(Path("run")).differs_from(Directory.of(tmp_path / "link"))
 
 
-def test_a_tilde_is_the_home_unless_a_job_has_saved_in_a_folder_of_that_name(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    saved(Path("~/old"), 0)
-    assert (located("~/old"), located("~/new")) == (Path("~/old"), Path.home() / "new")
+def test_a_tilde_is_the_home_unless_it_follows_a_dot() -> None:
+    assert (located("./~/run"), located("~/run")) == (Path("~/run"), Path.home() / "run")
 
 
 # Merging -----------------------------------------------------------------------------------------

@@ -131,7 +131,7 @@ def test_what_was_assumed_is_said(plan):
     assert "GPU memory" not in text
 
 
-def test_json_keeps_the_keys_of_earlier_releases(plan):
+def test_json_has_the_cluster_the_predictions_and_the_advice(plan):
     found = json.loads(plan(f"{HOME} --json --method none"))
     keys = "cluster model_bytes compute late pcie predictions advice one_machine choices speeds"
     assert found.keys() == {*keys.split(), "verdict"}
@@ -152,7 +152,11 @@ def test_a_step_is_divided_in_whole_samples(speeds, batch, part):
 
 @pytest.mark.parametrize(
     ("words", "says"),
-    [("--machines 2", "expected --model-mb"), (f"{HOME} --device cpu --pcie 1GB/s", "--pcie")],
+    [
+        ("", "expected --model-mb"),
+        ("--machines 2", "expected --model-mb"),
+        (f"{HOME} --device cpu --pcie 1GB/s", "--pcie"),
+    ],
 )
 def test_what_is_missing_or_contradictory_is_named(words, says, capsys):
     assert main(["plan", *words.split()]) == 2

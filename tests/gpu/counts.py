@@ -162,7 +162,9 @@ def smaller_limits(factor):
 
 
 def await_flights(gossip):
-    while not all(map(gossip.engine.rounds.progress.arrived, gossip.engine.rounds.flying)):
+    while not all(
+        map(gossip._model.engine.rounds.progress.arrived, gossip._model.engine.rounds.flying)
+    ):
         time.sleep(0.005)
 
 
@@ -182,7 +184,7 @@ def measure(shrink, node_size, times, option):
         gossip = ddp.attach(model, optimizer, node_size=node_size or None, **how)
     data = torch.Generator().manual_seed(ddp.rank())
     with ExitStack() as stack:
-        for patch in patches(gossip.engine.ctx.siblings):
+        for patch in patches(gossip._model.engine.ctx.siblings):
             stack.enter_context(patch)
         for step in range(steps):
             optimizer.zero_grad()
@@ -191,14 +193,14 @@ def measure(shrink, node_size, times, option):
                 # The last round's thread is done, so none of its work counts for this step.
                 await_flights(gossip)
                 with modes():  # The first sample copies its indices to the GPU.
-                    gossip.engine.edited  # noqa: B018
-                    gossip.engine._changes._sample_for_loads()
+                    gossip._model.engine.edited  # noqa: B018
+                    gossip._model.engine._changes._sample_for_loads()
                 counts.clear()
                 counting_now.set()
             with modes() if counting_now.is_set() else nullcontext():
                 # Within ``loss.backward()`` PyTorch would turn ``Copies`` off.
                 ENGINE.run_backward((loss,), (torch.ones_like(loss),), False, False, (), True, True)
-                if (skips, step, gossip.engine.ctx.node) != (True, 2, 0):
+                if (skips, step, gossip._model.engine.ctx.node) != (True, 2, 0):
                     optimizer.step()
             if skips:
                 dist.all_reduce(loss.detach())
@@ -208,7 +210,7 @@ def measure(shrink, node_size, times, option):
     gossip.drain()
     weights = torch.cat([p.detach().flatten() for p in model.parameters()]).view(torch.uint8)
     facts = {"model": len(weights), "checksum": zlib.crc32(weights.numpy())}
-    facts |= {"node": gossip.engine.ctx.node, "node_size": gossip.engine.ctx.ranks}
+    facts |= {"node": gossip._model.engine.ctx.node, "node_size": gossip._model.engine.ctx.ranks}
     gossip.average_parameters()
     return {**most, **facts}
 

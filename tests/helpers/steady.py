@@ -53,7 +53,7 @@ def job(steps, timing, check=None):
         model(torch.ones(4, 20)).square().mean().backward()
         optimizer.step()
     optimizer.gossip.drain()
-    wire = optimizer.gossip.engine.ctx.wire
+    wire = optimizer.gossip._model.engine.ctx.wire
     assert not wire._due, "unfinished receives"
     late = resources()
     hvd.shutdown()

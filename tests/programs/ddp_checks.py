@@ -178,9 +178,9 @@ def auto_with_the_host_library_is_ddp() -> None:
         with scripted({1: "host", 3: "allreduce", 4: "host"}):
             gossip, by_host = ddp.attach(*ours, method="auto"), []
             for step in range(6):
-                before = gossip.engine.record.bytes_sent
+                before = gossip._model.engine.record.bytes_sent
                 train(*ours, range(step, step + 1), passes)
-                by_host.append(gossip.engine.record.bytes_sent - before < 1000)
+                by_host.append(gossip._model.engine.record.bytes_sent - before < 1000)
         train(*theirs, range(6), passes)
         assert by_host[1:] == [True, True, False, True, True]
         assert_close(ours[0], theirs[0])

@@ -31,21 +31,6 @@ NO_STRINGS = {
 }
 """Messages of Horovod, mpi4py and Open MPI."""
 
-NAMED_BY_RELEASES = {
-    "checkpoints.md": ["values"],
-    "clusters.md": ["slurm", "ray-and-spark", "infiniband"],
-    "drop_in.md": [],
-    "from-ddp.md": [],
-    "getting-started.md": ["keras-on-a-gpu"],
-    "install.md": [],
-    "integrations.md": [],
-    "methods.md": ["when-weights-change-from-outside"],
-    "pytorch.md": ["gpus"],
-    "results.md": [],
-    "studies.md": [],
-}
-"""The pages of docs/ that messages and docstrings of released versions name, with the headings."""
-
 
 def prose(path):
     return re.sub(r"(?ms)^```.*?^```", "", path.read_text(encoding="utf-8"))
@@ -101,14 +86,6 @@ def test_messages_and_docstrings_name_pages_that_exist():
         for path, title in re.findall(r'\b(docs/[\w/-]+\.md)(?:, "([\w ]+)")?', text):
             assert ROOT / path in PAGES, f"{source}: {path}"
             assert not title or title.lower().replace(" ", "-") in anchors(ROOT / path), source
-
-
-def test_pages_that_released_versions_name_point_to_the_manual():
-    assert {page.name for page in ROOT.glob("docs/*.md")} == set(NAMED_BY_RELEASES)
-    for name, headings in NAMED_BY_RELEASES.items():
-        page = ROOT / "docs" / name
-        assert set(headings) <= anchors(page), name
-        assert len(links(page)) > len(headings), name
 
 
 def test_troubleshooting_quotes_the_real_messages():

@@ -106,3 +106,32 @@ def test_a_failure_after_the_training_does_not_repeat_it(tmp_path):
         for one in both:
             assert "a failed upload" in one.ends(well=False).text
             assert "restart" not in one.text
+
+
+ENDS_IN_TRAINING = """
+import sys, torch
+from gossip_hvd.torch import ddp
+print("has", "started", flush=True)
+model = torch.nn.Linear(2, 2)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+for step in ddp.attach(model, optimizer, method="allreduce").steps(20):
+    model(torch.randn(4, 2)).mean().backward()
+    optimizer.step()
+    if step == 3 and sys.argv[1] == "exits":
+        sys.exit(42)
+    if step == 9:
+        raise FloatingPointError
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.slow
+def test_run_ends_with_the_programs_code_and_repeats_nothing(tmp_path):
+    """Job scripts act on that code. Only a crash beside a job that goes on is restarted."""
+    program = "--", sys.executable, "-c", ENDS_IN_TRAINING
+    with RunMachines(tmp_path) as machines:
+        a = machines.run("a", *program, "raises", LISTEN=machines.settings["MEET"])
+        b = machines.run("b", *program, "exits", LISTEN=f"127.0.0.1:{free_port()}")
+        for machine, code in ((a, 1), (b, 42)):
+            assert machine.ends(well=False).process.returncode == code
+            assert machine.text.count("has started") == 1, machine.text

@@ -12,7 +12,6 @@ from gossip_hvd.adapter.front import Gossip
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.trust import Trust
 from gossip_hvd.adapter.variables.training import VariablesTraining
-from gossip_hvd.compat.old_members import forward
 
 _fronts: weakref.WeakValueDictionary[int, VariablesGossip] = weakref.WeakValueDictionary()
 
@@ -110,10 +109,6 @@ class VariablesGossip(Gossip):
             True
         """
         return self._training.trains(variable)
-
-
-forward(VariablesGossip, "_training.", "framework", "how", "owner", "optimizer", "active", "begin")
-forward(VariablesGossip, "_training.", "trains_only", "made_equal", "average", "filled", "exchange")
 
 
 def front_of(training: VariablesTraining) -> VariablesGossip:

@@ -85,7 +85,7 @@ def test_every_all_reduce_gets_equal_replicas_and_a_plain_optimizer_no_votes(me:
         run = Training(me, keras.optimizers.Adam(1e-3)).train(5)
         state = hvd.elastic.KerasState(run.model, run.optimizer)
         assert not run.is_equal_everywhere
-        assert not run.optimizer.gossip.engine.finite_vote.is_on
+        assert not run.optimizer.gossip._model.engine.finite_vote.is_on
         assert run.train(1).is_equal_everywhere
         state.restore()
         assert not run.is_equal_everywhere
@@ -114,7 +114,9 @@ def test_an_optimizer_that_skips_more_steps_under_gossip_is_a_finding(me: Rank) 
         optimizer = hvd.DistributedOptimizer(SkipsLargeNorms(0.1), method="auto")
         optimizer.limit, gradient = 0.9, tf.one_hot(me.rank, 2)
         optimizer.apply([gradient], [variable])
-        with mock.patch.object(optimizer.gossip.engine.tuner, "take_finding") as take_finding:
+        with mock.patch.object(
+            optimizer.gossip._model.engine.tuner, "take_finding"
+        ) as take_finding:
             for _ in range(13):
                 optimizer.apply([gradient], [variable])
     assert int(optimizer.iterations) == 8

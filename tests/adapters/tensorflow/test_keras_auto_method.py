@@ -75,7 +75,7 @@ def test_one_step_function_gossips_and_then_merges_weights_and_state(me: Rank) -
     with slow_link(*SLOW):
         run = Training(me, steps_per_execution=in_one_call).until("crossover")
         assert not run.train(4).is_equal_everywhere
-        run.gossip.engine.tuner.take_finding(Finding(DATA_SKEW, 0, "the data have changed"))
+        run.gossip._model.engine.tuner.take_finding(Finding(DATA_SKEW, 0, "the data have changed"))
         assert run.until("rounded_allreduce").train(4).is_equal_everywhere
 
 

@@ -110,11 +110,11 @@ def test_one_step_function_trains_as_one_process(me: Rank) -> None:
     options = {"op": hvd.Sum, "groups": 2} if me.job.scope == "world" else {}
     with scripted(TO_AND_FRO), warned(me):
         run = Run(me, compiled={"steps_per_execution": in_one_call}, **options)
-        with HostRounds(lambda: run.gossip.engine) as host:
-            sent = run.train(8).gossip.engine.record.bytes_sent
+        with HostRounds(lambda: run.gossip._model.engine) as host:
+            sent = run.train(8).gossip._model.engine.record.bytes_sent
             run.train(4)
     assert host.numbers == [1, 2, *range(5, 12)]
-    assert run.gossip.engine.record.bytes_sent - sent < 1000
+    assert run.gossip._model.engine.record.bytes_sent - sent < 1000
     assert run.error < 1e-6
     assert run.is_equal_everywhere
 
@@ -131,7 +131,7 @@ def test_accumulated_eager_and_compiled_steps_are_those_of_the_exact_all_reduce(
         exact = Run(me, compiled=compiled, method="allreduce", **options).train(6 * passes)
         with scripted(TO_AND_FRO):
             run = Run(me, compiled=compiled, **options)
-            with HostRounds(lambda run=run: run.gossip.engine) as host:
+            with HostRounds(lambda run=run: run.gossip._model.engine) as host:
                 run.train(6 * passes)
         assert host.numbers == [1, 2, 5], options
         run.control = exact.model.get_weights()
@@ -144,7 +144,7 @@ def test_updates_overlap_with_backward_as_under_horovod(me: Rank) -> None:
 
     def wait_for_update(before):
         """Hold up backward until a later layer's weights change, for at most three seconds."""
-        deadline = time.monotonic() + (3 if run.gossip.engine.number == 10 else 0)
+        deadline = time.monotonic() + (3 if run.gossip._model.engine.number == 10 else 0)
         while time.monotonic() < deadline and np.array_equal(read(), before):
             time.sleep(0.01)
         overlapped.append(not np.array_equal(read(), before))
@@ -183,7 +183,7 @@ def test_updates_overlap_with_backward_as_under_horovod(me: Rank) -> None:
 def test_it_changes_to_fp16_and_to_gossip_and_ends_with_one_model(me: Rank) -> None:
     with scripted({1: "host-fp16", 3: "gossip", 5: "host"}):
         run = Run(me)
-        with HostRounds(lambda: run.gossip.engine) as host:
+        with HostRounds(lambda: run.gossip._model.engine) as host:
             assert 1e-6 < run.train(3).error < 1e-3
             assert not spans_all_ranks()
             run.train(5)

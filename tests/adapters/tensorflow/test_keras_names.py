@@ -11,7 +11,7 @@ from types import ModuleType
 import horovod
 import pytest
 
-from gossip_hvd.compat.moved import HOROVODS_OWN
+from gossip_hvd.horovod_only import REMEDIES
 
 INTERNAL = {
     "LocalGradientAggregationHelper",
@@ -48,7 +48,7 @@ MODULES = [
 ]
 """Every module of Horovod for TensorFlow and Keras."""
 
-ONLY_HOROVODS = [name for name in MODULES if name in HOROVODS_OWN]
+ONLY_HOROVODS = [name for name in MODULES if name in REMEDIES]
 
 
 def own(module: ModuleType) -> dict[str, object]:

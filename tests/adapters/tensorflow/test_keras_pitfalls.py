@@ -237,14 +237,12 @@ def test_a_loaded_optimizer_that_accumulates_is_named(me: Rank) -> None:
 
 
 @on_ranks(TWO_NODES)
-def test_the_front_shows_what_the_manual_lists_and_old_names_work(me: Rank) -> None:
+def test_the_front_shows_what_the_manual_lists(me: Rank) -> None:
     weight, optimizer = keras.Variable([1.0 + me.rank]), sgd(timing="awc")
     apply(optimizer, [TENSOR([0.0])], [weight])
     gossip = hvd.gossip_of([weight])
     assert gossip is optimizer.gossip
     assert {name for name in dir(gossip) if name[0] != "_"} == members_of_gossip("PyTorch")
-    assert not [name for name in dir(type(gossip)) if not hasattr(gossip, name)]
-    assert gossip.trains_only([weight])
     assert not gossip.merged
     gossip.average_parameters()
     assert gossip.merged

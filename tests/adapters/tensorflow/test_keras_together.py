@@ -257,7 +257,7 @@ def test_a_schedule_free_copy_is_mixed_or_refused(me: Rank) -> None:
         model = compiled(hvd.DistributedOptimizer(scaled, method="gossip"), small())
         model.fit(*data(me.rank), epochs=2, verbose=0)
         assert not any(differ(me.gather(copy.numpy())) for copy in inner._momentums)
-        assert model.optimizer.gossip.trains_only(model.weights)
+        assert model.optimizer.gossip._training.trains_only(model.weights)
 
 
 @pytest.mark.extended(except_rows="2x1-node-keras-torch")

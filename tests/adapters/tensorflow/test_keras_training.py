@@ -479,7 +479,7 @@ class Waits(LAYERS.Layer):
         self.seen: list[bool] = []
 
     def look(self) -> np.ndarray:
-        engine = self.gossip.engine if self.gossip and self.gossip.begun else None
+        engine = self.gossip._model.engine if self.gossip and self.gossip.begun else None
         for flight in () if engine is None else engine.rounds.flying:
             until = time.monotonic() + 20.0
             while not flight.arrived and time.monotonic() < until:

@@ -98,7 +98,7 @@ class Script:
 
     @property
     def engine(self):
-        return self.optimizer.gossip.engine
+        return self.optimizer.gossip._model.engine
 
     @property
     def is_equal_everywhere(self):

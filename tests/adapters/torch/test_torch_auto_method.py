@@ -67,7 +67,7 @@ class Training:
         raise AssertionError("it goes on with all-reduce")
 
     def until_all_reduce(self):
-        self.gossip.engine.tuner.take_finding(Finding(DATA_SKEW, 0, "the data have changed"))
+        self.gossip._model.engine.tuner.take_finding(Finding(DATA_SKEW, 0, "the data have changed"))
         for _ in range(2 * ALARM):
             if self.train(1).gossip.method.needs.replicated:
                 return self
@@ -90,7 +90,7 @@ def test_on_a_fast_link_it_stays_with_horovod(me: Rank) -> None:
             auto = Training(me, op=op).train(2 * TRIAL)
             exact = Training(me, op=op, method="allreduce").train(2 * TRIAL)
         torch.testing.assert_close(auto.values, exact.values, rtol=1e-3, atol=1e-5)
-        assert auto.gossip.engine.record.bytes_sent == 0
+        assert auto.gossip._model.engine.record.bytes_sent == 0
         assert any(line.startswith("method='auto' keeps Horovod's all-reduce") for line in told)
         choice = auto.gossip.choice
         assert (choice.exchange, choice.gossips, choice.since) == (choice.baseline, False, 0)
@@ -252,8 +252,8 @@ def test_a_merge_waits_until_no_node_is_out_of_data(me: Rank) -> None:
             run.optimizer.zero_grad()
             run.step()
         hvd.join()
-        assert not run.gossip.engine.has_equal_replicas
-        assert run.train(1).gossip.engine.has_equal_replicas
+        assert not run.gossip._model.engine.has_equal_replicas
+        assert run.train(1).gossip._model.engine.has_equal_replicas
         assert run.is_equal_everywhere
 
 
@@ -264,6 +264,8 @@ def test_it_corrects_drift_from_so_many_nodes_on_and_says_so(me: Rank) -> None:
         pays = mock.patch.object(adapter_options, "DRIFT_CORRECTION_PAYS", nodes)
         with pays, slow_link(*SLOW) as told:
             training = Training(me, **options).until_gossip()
-            assert training.gossip.engine.rounds.drift_correction.shares_second_moment == is_on
+            assert (
+                training.gossip._model.engine.rounds.drift_correction.shares_second_moment == is_on
+            )
             assert training.until_all_reduce().train(2).is_equal_everywhere
         assert any("drift_correction=True" in line for line in told) == is_on

@@ -57,7 +57,7 @@ class Run:
         for _ in range(steps):
             self.optimizer.zero_grad()
             (backward or (lambda run: run.loss().backward()))(self)
-            early = self.optimizer.gossip.engine.rounds.early
+            early = self.optimizer.gossip._model.engine.rounds.early
             self.early.append(early is not None and not early.unadmitted)
             if between:
                 between(self)
@@ -148,7 +148,7 @@ def test_with_latency_the_order_keeps_the_bits_and_needs_no_timeout(rank: Rank) 
         ):
             run = both(rank, **options)
             assert any(run.early), options
-            assert run.optimizer.gossip.engine.ctx.wire.fragment == 4000
+            assert run.optimizer.gossip._model.engine.ctx.wire.fragment == 4000
 
 
 @on_ranks([Job(3)])
@@ -158,7 +158,7 @@ def test_a_step_ends_before_its_receiver_has_begun_the_round(rank: Rank) -> None
     for options in ({}, {"timing": "blocking"}, {"timing": "delayed"}, {"wire_dtype": "int8"}):
         punctual = Run(rank, segments="one", **options).train(4).weights()
         run = Run(rank, segments="one", **options).train(2)
-        engine, lag = run.optimizer.gossip.engine, int(options.get("timing") == "delayed")
+        engine, lag = run.optimizer.gossip._model.engine, int(options.get("timing") == "delayed")
         sender = engine.method.plan(engine.state, 2, 0).stages[0].receives[0].peer
         if rank.rank == sender:
             run.train(1 + lag)
@@ -239,7 +239,7 @@ def test_buffers_take_at_most_one_shard_more_than_blocking(rank: Rank) -> None:
     for options in {}, {"wire_dtype": "int8"}:
         held = []
         for timing in "backward", "blocking":
-            ctx = Run(rank, timing=timing, **options).train(3).optimizer.gossip.engine.ctx
+            ctx = Run(rank, timing=timing, **options).train(3).optimizer.gossip._model.engine.ctx
             held.append(sum(lane.incoming.nbytes + lane.outgoing.nbytes for lane in ctx.buffers))
         assert 0 < held[1] <= held[0] <= held[1] + ctx.shard[0].nbytes, options
 
@@ -354,7 +354,7 @@ def test_a_step_with_a_closure_is_predicted(rank: Rank) -> None:
     def step(run):
         def closure():
             run.loss().backward()
-            early = run.optimizer.gossip.engine.rounds.early
+            early = run.optimizer.gossip._model.engine.rounds.early
             sent.append(early is not None and not early.unadmitted)
 
         run.optimizer.step(closure)
@@ -479,7 +479,7 @@ def test_the_gpu_path_keeps_its_bits(rank: Rank) -> None:
     with a_card() as device:
         for options in {}, {"wire_dtype": "int8"}, {"dtype": torch.bfloat16}, MEANS[2]:
             run = both(rank, make=OPTIMIZERS[-1], device=device, **options)
-            assert run.optimizer.gossip.engine.ctx.values.device is not None
+            assert run.optimizer.gossip._model.engine.ctx.values.device is not None
             assert options.keys() & {"recipe", "dtype"} or all(run.early[1:])
 
 
@@ -497,7 +497,7 @@ def test_shards_on_gpus_pass_through_horovod(rank: Rank) -> None:
         expected = Run(rank, **options).train().weights()
         with a_card() as device, mock.patch.object(Exchange, "_post", counted):
             run = Run(rank, device=device, **options)
-            siblings = run.optimizer.gossip.engine.ctx.siblings
+            siblings = run.optimizer.gossip._model.engine.ctx.siblings
             found = run.train().weights()
         assert (found - expected).norm() < 1e-3 * expected.norm()
         assert bool(sent) == bool(siblings)

@@ -73,7 +73,7 @@ def test_a_batch_is_one_message_unless_the_link_is_slow_or_sizes_are_given(rank:
 
         with batches_of(3 * LAYER), mock.patch.object(LinkEstimator, "note_arrival", estimate):
             model, optimizer = distributed(progress="hooks", **options)
-            engine, unsent = optimizer.gossip.engine, []
+            engine, unsent = optimizer.gossip._model.engine, []
             for _ in range(3):
                 backward(model, optimizer, count_unsent)
                 optimizer.step()

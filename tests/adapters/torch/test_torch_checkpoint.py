@@ -67,7 +67,7 @@ def error_on_all(me: Rank, message: str, action: Any) -> None:
 def test_torch_save_can_save_a_state_taken_during_an_exchange(me: Rank) -> None:
     model, optimizer = made(**IN_FLIGHT)
     train(me, model, optimizer, range(4))
-    assert optimizer.gossip.engine.in_flight
+    assert optimizer.gossip._model.engine.in_flight
     file = io.BytesIO()
     parts = {"model": model, "optimizer": optimizer, "gossip": optimizer.gossip}
     torch.save({name: part.state_dict() for name, part in parts.items()}, file)
@@ -104,7 +104,7 @@ def test_with_drain_nothing_is_left_in_flight(me: Rank) -> None:
     model, optimizer = made(**IN_FLIGHT)
     train(me, model, optimizer, range(3))
     assert optimizer.gossip.state_dict(drain=True)["in_flight"] is None
-    assert not optimizer.gossip.engine.in_flight
+    assert not optimizer.gossip._model.engine.in_flight
 
 
 @on_ranks([Job(4)])

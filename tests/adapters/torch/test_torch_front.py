@@ -29,16 +29,6 @@ def step(weights, optimizer, *, skipped: bool = False) -> None:
 
 
 @on_ranks([Job(2)])
-def test_every_old_member_leads_to_something(me: Rank) -> None:
-    """The test of released names sees only that the class forwards them."""
-    weights, optimizer = made(0)
-    step(weights, optimizer)
-    names = [name for name in dir(type(optimizer.gossip)) if not name.startswith("_")]
-    assert {"merging", "payments", "events"} <= set(names)
-    assert [name for name in names if not hasattr(optimizer.gossip, name)] == []
-
-
-@on_ranks([Job(2)])
 def test_listeners_hear_a_step_in_their_order(me: Rank) -> None:
     heard = []
 

@@ -59,7 +59,7 @@ class Run:
         self.optimizer = hvd.DistributedOptimizer(
             plain, self.model.named_parameters(), chunk_bytes=1 << 15, progress="hooks", **options
         )
-        self.engine, self.early = self.optimizer.gossip.engine, []
+        self.engine, self.early = self.optimizer.gossip._model.engine, []
         self.engine.tuner.timer.clock = clock
 
     def train(self, steps=5):

@@ -67,12 +67,12 @@ class Run:
 
     def train(self, steps):
         for _ in range(steps):
-            before, step = self.gossip.engine.record.bytes_sent, len(self.by_host)
+            before, step = self.gossip._model.engine.record.bytes_sent, len(self.by_host)
             self.optimizer.zero_grad()
             for part in range(self.passes):
                 self.model(step, self.me.rank, part).backward()
             self.optimizer.step()
-            self.by_host.append(self.gossip.engine.record.bytes_sent - before < 1000)
+            self.by_host.append(self.gossip._model.engine.record.bytes_sent - before < 1000)
             self.step_control(step, range(self.me.size))
         return self
 

@@ -58,7 +58,9 @@ def train(folder: str) -> tuple[dict[str, Any], list[tuple[dict[str, float], int
     gossip = optimizer.gossip
     facts = {
         "sent": gossip.bytes_sent,
-        "plans": [gossip.method.plan(gossip.engine.state, n, hvd.node()) for n in range(STEPS)],
+        "plans": [
+            gossip.method.plan(gossip._model.engine.state, n, hvd.node()) for n in range(STEPS)
+        ],
         "distance": gossip.consensus_distance(),
     }
     return facts, reported, observation

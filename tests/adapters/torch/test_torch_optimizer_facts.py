@@ -71,7 +71,10 @@ def test_the_rule_and_the_history_are_measured(me: Rank) -> None:
     for kind, rule, shares_second_moment in cases:
         gossip, _ = trained(me, kind, options)
         assert gossip._model.factory.facts.rule == rule
-        assert gossip.engine.rounds.drift_correction.shares_second_moment == shares_second_moment
+        assert (
+            gossip._model.engine.rounds.drift_correction.shares_second_moment
+            == shares_second_moment
+        )
 
 
 @on_ranks([Job(2)])
@@ -113,4 +116,4 @@ def test_rare_rows_rule_gossip_out_unless_the_steps_are_linear(me: Rank) -> None
                 model(torch.randint(4000, (32,))).square().mean().backward()
                 optimizer.step()
         assert me.rank or (RARE_ROWS not in found) == is_linear
-        assert (optimizer.gossip.engine.tuner.optimizer is OptimizerKind.SGD) == is_linear
+        assert (optimizer.gossip._model.engine.tuner.optimizer is OptimizerKind.SGD) == is_linear

@@ -31,3 +31,8 @@ def test_trainers_with_overlapping_data_or_skipped_batches():
 @pytest.mark.extended
 def test_a_loop_of_ones_own():
     run_cases("same_batch_loop.py", limit=300)
+
+
+@pytest.mark.extended
+def test_loops_whose_batches_have_few_rows():
+    run_cases("same_batch_small_batches.py", hidden="transformers")

@@ -185,7 +185,7 @@ def test_quantized_wires(me: Rank):
     # Each shard of a matrix has its own sketch.
     compare(me, fully, method="split_allreduce", warm_up=1, timing="delayed", atol=5e-3, more=0.2)
     run = compare(me, partly, wire_dtype="int8", timing="delayed", atol=5e-3)
-    (lane,) = run.gossip.engine.ctx.buffers
+    (lane,) = run.gossip._model.engine.ctx.buffers
     assert lane.incoming.nbytes + lane.outgoing.nbytes < 1.6 * run.gossip.layout.nbytes
     compare(me, fully, wire_dtype="bfloat16", atol=2e-2)
 
@@ -253,10 +253,10 @@ def test_the_gpu_path_auto_tuning_and_a_rank_without_any_weights(me: Rank):
         compare(me, partly, timing="delayed")
         compare(me, fully)
     run = Run(fully, timing="auto", wire_dtype="auto").train(10)
-    assert len(set(me.gather(str(run.gossip.engine.tuner.chosen))) - {"None"}) == 1
+    assert len(set(me.gather(str(run.gossip._model.engine.tuner.chosen))) - {"None"}) == 1
     with slow_link(1.0, 8.0):
         run = Run(fully, recipe="auto").train(17)  # The second review finds a round in flight.
-    assert run.gossip.engine.tuner.chosen == ("delayed", "int4", None, None)
+    assert run.gossip._model.engine.tuner.chosen == ("delayed", "int4", None, None)
     for options in ({}, {"timing": "delayed", "wire_dtype": "int8"}, {"recipe": "accurate"}):
         model = fsdp.fully_shard(nn.Linear(3, 1), mesh=hvd.node_mesh())
         hvd.broadcast_parameters(model.state_dict(), 0)

@@ -116,7 +116,7 @@ def test_recipes_equal_the_simulator_and_a_site_sends_one_copy(me: Rank) -> None
         sent = me.gather(run.train(1) and gossip.bytes_sent - before)
         for site in me.nodes:
             assert sum(sent[r] for r in site) == pytest.approx(SIZE * bits / 8, rel=0.2), sent
-        how = {"timing": gossip.engine.timing, "wire_dtype": gossip.options.wire_dtype}
+        how = {"timing": gossip._model.engine.timing, "wire_dtype": gossip.options.wire_dtype}
         sim = Simulation(cluster, gossip.method, gossip.layout, slots=["gradients"], **how)
         scale = cluster.gradient_scale if gossip.method.needs.replicated else lambda _: 1.0
         for _ in range(steps):

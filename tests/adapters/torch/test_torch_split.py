@@ -65,7 +65,7 @@ def test_a_job_that_is_saved_and_resumed_has_the_bits_of_the_simulation(me: Rank
     for progress in ("thread", "hooks"):
         model, optimizer = wrapped(progress=progress)
         train(me, model, optimizer, range(4))
-        assert optimizer.gossip.engine.in_flight
+        assert optimizer.gossip._model.engine.in_flight
         state, (other, resumed) = optimizer.gossip.state_dict(), wrapped(progress=progress)
         other.load_state_dict(model.state_dict())
         resumed.gossip.load_state_dict(state)
@@ -108,7 +108,7 @@ def test_a_step_with_a_closure_belongs_to_the_closures_gradient(me: Rank) -> Non
     train(me, model, optimizer, range(3))
     optimizer.step(lambda: closure(3))
     train(me, model, optimizer, range(4, 5))
-    assert optimizer.gossip.engine.in_flight
+    assert optimizer.gossip._model.engine.in_flight
     backward(model, me.node, 5, lambda loss: 1000 * loss)  # as the first pass of SAM
     optimizer.step(lambda: closure(6))
     np.testing.assert_allclose(flat(p.grad for p in model), mean(me, 6), atol=0.02)

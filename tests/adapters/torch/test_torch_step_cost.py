@@ -66,7 +66,7 @@ def step(model, optimizer):
     """Returns whether the whole model had been sent before the optimizer's step."""
     optimizer.zero_grad()
     model(*model.batch).backward()
-    early = optimizer.gossip.engine.rounds.early
+    early = optimizer.gossip._model.engine.rounds.early
     is_predicted = early is not None and not early.unadmitted
     optimizer.step()
     return is_predicted
@@ -107,7 +107,7 @@ def test_a_rank_looks_up_only_the_tensors_of_its_shard(rank: Rank) -> None:
         StepInputs, "look_up", autospec=True, side_effect=StepInputs.look_up
     ) as spy:
         assert step(model, optimizer)
-    ctx = optimizer.gossip.engine.rounds.ctx
+    ctx = optimizer.gossip._model.engine.rounds.ctx
     shard = [i for span in ctx.shard for i, _, _ in ctx.layout.pieces(span.start, span.stop)]
     assert sorted(i for call in spy.call_args_list for i in call.args[1]) == shard
 
@@ -144,7 +144,7 @@ def test_pointwise_convolutions_overlap_on_channels_last_images(rank: Rank) -> N
 @on_ranks([Job(2)])
 def test_most_of_half_a_megabyte_leaves_before_backward_ends(rank: Rank) -> None:
     def count_unsent(_):
-        early = optimizer.gossip.engine.rounds.early
+        early = optimizer.gossip._model.engine.rounds.early
         unsent.append(early and len(early.unadmitted))
 
     model = torch.nn.Sequential(*(torch.nn.Linear(125, 125, bias=False) for _ in range(8)))
@@ -166,7 +166,7 @@ def test_under_auto_a_finished_segment_leaves_before_its_neighbour(rank: Rank) -
         """Return how many segments wait for the first layer's gradient, and the weights."""
 
         def count_unsent(_):
-            early = optimizer.gossip.engine.rounds.early
+            early = optimizer.gossip._model.engine.rounds.early
             unsent.append(early and len(early.unadmitted))
 
         torch.manual_seed(0)
@@ -200,7 +200,7 @@ def test_buckets_change_no_bit_and_span_segments_with_equal_peers(rank: Rank) ->
             optimizer.zero_grad()
             model(torch.full((2, 67), 1.0 + rank.rank)).square().mean().backward()
             optimizer.step()
-        events = optimizer.gossip.engine.record.events
+        events = optimizer.gossip._model.engine.record.events
         chunks = sum(event.what == "mixed" and event.flight == 1 for event in events)
         return torch.nn.utils.parameters_to_vector(model.parameters()), chunks
 

@@ -49,7 +49,10 @@ def check_succession(me: Rank, old: str, options: dict[str, Any]) -> None:
     optimizer = wrapped(model, torch.optim.Adam(model.parameters(), lr=0.01), **options)
     fresh.load_state_dict(copy.deepcopy(model.state_dict()))
     alone = wrapped(fresh, torch.optim.Adam(fresh.parameters(), lr=0.01), **options)
-    assert {one.model.key for one in running()} == {optimizer.gossip.key, alone.gossip.key}
+    assert {one.model.key for one in running()} == {
+        optimizer.gossip._model.key,
+        alone.gossip._model.key,
+    }
     steps(me, model, optimizer, 3)
     steps(me, fresh, alone, 3)
     for one in (optimizer, alone):
@@ -163,7 +166,7 @@ def test_parameters_that_are_added_leave_their_optimizer(me: Rank) -> None:
         for step in range(5):
             if step == 2:
                 one.add_param_group({"params": list(head.parameters())})
-                assert [each.model.key for each in running()] == [one.gossip.key]
+                assert [each.model.key for each in running()] == [one.gossip._model.key]
                 assert not hasattr(two, "gossip")
             plain(whole, one, *batch(me.rank, step, torch.float64, 5, 3))
             assert_nodes_equal(me, whole)
@@ -171,7 +174,7 @@ def test_parameters_that_are_added_leave_their_optimizer(me: Rank) -> None:
                 every = me.gather(head.weight.grad)
                 assert all(torch.equal(every[rank], every[ranks[0]]) for rank in ranks)
         one.gossip.drain()
-        assert one.gossip.round == (0 if one.gossip.delegated else 5)
+        assert one.gossip.round == (0 if one.gossip._model.delegated else 5)
         assert_nodes_equal(me, whole)
 
 
@@ -279,15 +282,9 @@ def test_lbfgs_is_refused_where_its_evaluations_would_gossip(me: Rank) -> None:
 
 
 @on_ranks([Job(2)])
-def test_the_front_shows_what_the_manual_lists_and_old_names_work(me: Rank) -> None:
+def test_the_front_shows_what_the_manual_lists(me: Rank) -> None:
     model = mlp()
     optimizer = wrapped(model, sgd(model), timing="awc")
     steps(me, model, optimizer, 0)
     gossip = optimizer.gossip
     assert {name for name in dir(gossip) if not name.startswith("_")} == members_of_gossip("Keras")
-    assert not [name for name in dir(type(gossip)) if not hasattr(gossip, name)]
-    assert not gossip.pay()
-    assert gossip.engine.in_flight
-    with pytest.warns(DeprecationWarning, match="no longer needed"):
-        gossip.unflatten()
-    assert not gossip.engine.in_flight

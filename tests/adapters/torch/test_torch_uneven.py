@@ -131,12 +131,12 @@ def test_the_loss_is_the_mean_over_ranks_that_have_one(me: Rank) -> None:
             optimizer.gossip.report_loss(1.0 + me.rank + 10 * step)
         x, y = batch(me.rank, step, torch.float32, 5, 3)
         (model(x) - y).square().mean().backward()
-        losses.append(optimizer.gossip.engine.loss)
+        losses.append(optimizer.gossip._model.engine.loss)
         optimizer.step()
     hvd.join()
     second = [3.5, 14.0, 24.0]
     assert losses == ([1.0, 11.0, 21.0] if me.node == 0 else second[: len(losses)])
-    assert optimizer.gossip.engine.loss == (21.0 if me.node == 0 else 24.0)
+    assert optimizer.gossip._model.engine.loss == (21.0 if me.node == 0 else 24.0)
 
 
 @needs("torch", "2.3", "a GradScaler for the CPU")
@@ -146,7 +146,7 @@ def test_a_node_that_never_has_data_follows_an_adaptive_method(me: Rank) -> None
     lengths = [5, 4, 0, 0] if me.size == 4 else [5, 0]
     model, optimizer = trained(me, lengths, infinite=False, **options)
     assert_nodes_equal(me, model)
-    states = me.gather(optimizer.gossip.engine.state)
+    states = me.gather(optimizer.gossip._model.engine.state)
     assert all(state == states[0] for state in states)
     assert states[0].initial_loss > 0
     assert optimizer.gossip.round == 5

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -246,10 +246,6 @@ class TrainedParameters:
             self.polling.pop(key).remove()
         for parameter in [p for p in self.names if id(p) in ids]:
             del self.names[parameter]
-
-    def lie_in(self, places: Collection[int]) -> bool:
-        """Whether every parameter that is exchanged has one of these results of ``data_ptr()``."""
-        return all(p.data_ptr() in places for p in self.exchanged if p.numel())
 
     def remember(self) -> None:
         """Take a sample of the weights as gossip leaves them."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -22,7 +21,6 @@ from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.advice import either, name_of
 from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.buffer.blocks import Segments
-from gossip_hvd.compat.old_members import forward
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
@@ -44,16 +42,7 @@ from gossip_hvd.torch.core.step.prediction import Predictions
 from gossip_hvd.torch.core.step.sharding import require_shardable
 
 
-class Trained(Gossip):
-    """The old names by which reductions and steps reached the gossip, for older programs."""
-
-
-forward(Trained, "", events="_training", shadows="_training.shadows", unflatten="_unflatten")
-forward(Trained, "_training.parameters.", "names", "known", "offered", "rebuild")
-forward(Trained, "_training.parameters.", lies_in="lie_in")
-
-
-class TorchGossip(Trained):
+class TorchGossip(Gossip):
     """The gossip of one PyTorch optimizer; reached as ``optimizer.gossip``.
 
     Args:
@@ -292,15 +281,6 @@ class TorchGossip(Trained):
         if isinstance(early := self._training.parameters.early, Predictions):
             own = state["rank"] == self._model.engine.rank
             early.restore(state.get("prediction") if own else None)
-
-    def _unflatten(self) -> None:
-        warnings.warn(
-            "optimizer.gossip.unflatten() is no longer needed: parameters keep their own memory. "
-            "It only does what optimizer.gossip.drain() does.",
-            DeprecationWarning,
-            stacklevel=2,
-        )
-        self.drain()
 
 
 def _arrays_as(convert: Callable[[Any], Any], value: Any) -> Any:

@@ -1,7 +1,4 @@
-"""Loops with ``same_batch`` as users of 0.6.0 and 0.7.0 wrote them; see ``forked_machines``.
-
-They use only public names, and each case passes with the release in its name.
-"""
+"""Loops with ``same_batch`` whose batches have few rows; see ``forked_machines``."""
 
 import gc
 import os
@@ -73,9 +70,6 @@ def require_close(found, wanted):
     torch.testing.assert_close(found, wanted, atol=2e-5, rtol=1e-4)
 
 
-# 0.6.0 --------------------------------------------------------------------------------------------
-
-
 def counts_batches(together):
     """It sizes its schedule by ``len(loader)``, and acts on the batch's index."""
     data, model = points(12 * 8), nn.Linear(4, 1)
@@ -102,7 +96,7 @@ def counts_batches(together):
     return {"loss": total, "end": end}
 
 
-def case_060_an_accumulating_loop_under_accelerate_sees_every_batch():
+def case_an_accumulating_loop_under_accelerate_sees_every_batch():
     if HAS_ACCELERATE:
         _, (plain,), ((first,), (second,)) = compare(counts_batches)
         assert plain["end"][:2] == [7, 3]
@@ -127,7 +121,7 @@ def sequences(together, *, size, passes):
     return [len(loader), len(sizes), max(sizes)]
 
 
-def case_060_batch_norm_1d_after_a_convolution_sees_every_batch_in_parts():
+def case_batch_norm_1d_after_a_convolution_sees_every_batch_in_parts():
     if HAS_ACCELERATE:
         loops = partial(sequences, size=2, passes=4), partial(sequences, size=4, passes=1)
         assert compare(*loops)[2] == [[[12, 12, 1], [12, 12, 2]]] * 2
@@ -149,7 +143,7 @@ def segments(together, *, is_frozen):
     return cross_entropy(model(images), images.argmax(1)).item()
 
 
-def case_060_batch_norm_2d_trains_with_one_image_on_each_machine():
+def case_batch_norm_2d_trains_with_one_image_on_each_machine():
     _, plain, (found, _) = compare(*(partial(segments, is_frozen=one) for one in (True, False)))
     require_close(found[0], plain[0])
     assert found[1] < 1.2 * plain[1] < 0.5
@@ -172,7 +166,7 @@ def largest_batch(together, *, length, size, passes=1):
 
 
 def largest_accumulated_batch(together, *, size=8, reduction="mean", norm=(), skip=0, **options):
-    """It counts its steps by ``sync_gradients``, as the manual of 0.7.0 advised."""
+    """It counts its steps by ``sync_gradients``."""
     data = points(16 * size)
     model = nn.Sequential(nn.Linear(4, 2), *deepcopy(norm), nn.Linear(2, 1))
     accelerator, loader, optimizer, _ = accelerated(together, data, model, size, 4, **options)
@@ -196,14 +190,14 @@ def same_weights(*programs, **settings):
     return job, machines
 
 
-def case_060_a_batch_need_only_fit_when_it_is_divided():
+def case_a_batch_need_only_fit_when_it_is_divided():
     programs = [partial(largest_batch, length=4 * 135 + 3, size=4)]  # The last batch is short.
     programs += [partial(largest_accumulated_batch, size=4)] * HAS_ACCELERATE
     for found in same_weights(*programs)[1]:
         assert {max(one["sizes"]) for one in found} == {2}
 
 
-def case_060_also_a_short_step_of_unequal_machines_is_divided():
+def case_also_a_short_step_of_unequal_machines_is_divided():
     def machine(number):
         how = {"length": 16 * 3 + 15, "size": 16 >> number, "passes": 1 << number}
         plain, found = (largest_batch(together, **how) for together in (False, True))
@@ -213,7 +207,7 @@ def case_060_also_a_short_step_of_unequal_machines_is_divided():
     require(run_job(machine, SPEED=1), [0, 0])
 
 
-def case_060_no_share_is_rounded_up_to_an_even_one():
+def case_no_share_is_rounded_up_to_an_even_one():
     job, machines = same_weights(partial(largest_batch, length=56, size=10))
     assert [max(found["sizes"]) for (found,) in machines] == [5, 5]
     assert "GOSSIP_HVD_SHARES=aligned" in job[0].text
@@ -232,27 +226,24 @@ def on_two_and_three_ranks(**settings):
     return job, [end.said("size")[0] for end in job]
 
 
-def case_060_batch_sizes_without_a_common_divisor_are_divided():
+def case_batch_sizes_without_a_common_divisor_are_divided():
     job, sizes = on_two_and_three_ranks()
     assert sizes == [2, 1, 1, 1, 1]
     assert "GOSSIP_HVD_SHARES=aligned" in job[0].text
 
 
-# 0.7.0 --------------------------------------------------------------------------------------------
-
-
-def case_070_shares_are_even_if_that_makes_none_larger():
+def case_shares_are_even_if_that_makes_none_larger():
     for (found,) in same_weights(partial(largest_batch, length=58, size=12))[1]:
         assert not any(size % 2 for size in found["sizes"])
 
 
-def case_aligned_shares_are_those_of_070():
+def case_aligned_shares_are_even():
     for (found,) in same_weights(partial(largest_batch, length=56, size=10), SHARES="aligned")[1]:
         assert not any(size % 2 for size in found["sizes"])
     assert on_two_and_three_ranks(SHARES="aligned")[1] == [3, 3, 2, 2, 2]
 
 
-def case_070_accelerate_divides_passes_where_a_batch_has_too_few_rows():
+def case_accelerate_divides_passes_where_a_batch_has_too_few_rows():
     if HAS_ACCELERATE:
         pooled = [nn.Unflatten(1, (2, 1, 1)), nn.BatchNorm2d(2), nn.Flatten()]
         loops = (
@@ -276,7 +267,7 @@ def case_an_epoch_that_is_loaded_before_batch_norm_fails_trains_with_a_warning()
         assert "already loaded" in job[0].text
 
 
-def case_a_summed_loss_of_070_is_told_the_argument_that_divides_its_passes():
+def case_a_summed_loss_is_told_the_argument_that_divides_its_passes():
     if HAS_ACCELERATE:
         summed = partial(largest_accumulated_batch, reduction="sum")
         job, plain, (found, _) = compare(partial(summed, divide_passes=True), summed)

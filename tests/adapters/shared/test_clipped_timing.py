@@ -1,4 +1,4 @@
-"""Models that clip their gradients train as in 0.6.0, although their default timing has changed."""
+"""A model that clips its gradients trains alike under backward and blocking timing."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def require_near(found, wanted, start):
 
 @pytest.mark.extended
 @on_ranks([Job(2)])
-def test_a_tiny_model_has_the_exact_result_which_060_approximated(me):
+def test_a_tiny_model_has_the_result_of_blocking_timing(me):
     import torch
 
     import gossip_hvd.torch as hvd
@@ -43,12 +43,12 @@ def test_a_tiny_model_has_the_exact_result_which_060_approximated(me):
     exact = train(MIN_BUCKET, timing="blocking")
     for options in ({}, {"timing": "backward"}):
         np.testing.assert_array_equal(train(MIN_BUCKET, **options), exact)
-    require_near(train(0), exact, train(0, steps=0))  # 0.6.0 predicted every model.
+    require_near(train(0), exact, train(0, steps=0))  # as a larger model does
 
 
 @pytest.mark.extended
 @on_ranks([Job(2, adapter="tensorflow")])
-def test_keras_with_global_clipping_stays_near_the_blocking_timing_of_060(me):
+def test_keras_with_global_clipping_stays_near_blocking_timing(me):
     from any_keras import keras
 
     import gossip_hvd.keras as hvd
