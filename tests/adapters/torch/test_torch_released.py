@@ -10,7 +10,7 @@ import torch
 from rank import Rank
 from ranks import Job, on_ranks
 from released import RELEASES, stored_by
-from released.auto_sample import SCHEDULES, STEPS
+from released.auto_sample import STEPS
 from released.torch_sample import EXTRA, SIZES, Training
 from scripted import config_named, scripted
 
@@ -53,7 +53,7 @@ def test_checkpoints_of_the_first_method_auto_train_on_with_equal_replicas(me: R
 
     resumed = {"four_bits": "accurate-4", "gossip": "gossip"}
     with stored_by("8c80d1a.auto") as folder:
-        for case in SCHEDULES:
+        for case in sorted(path.name for path in folder.iterdir()):
             with scripted({0: "host", STEPS + 2: "host"}):
                 run = Training("auto")
                 found = hvd.restore(folder / case, model=run.model, optimizer=run.optimizer)
