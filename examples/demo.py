@@ -29,7 +29,6 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
 
-from gossip_hvd.buffer import compiled
 from gossip_hvd.rendezvous.launching.attended import Attended
 from gossip_hvd.rendezvous.launching.hosts import MPIRUN
 
@@ -113,10 +112,7 @@ def main() -> int:
 
 
 def run_all(console: Console) -> Found:
-    """Train in every way, after the compilation that a machine needs only once."""
-    # Otherwise all ranks would compile the quantizer during the first epoch that uses it.
-    with console.status("Compiling the C loops"):
-        console.print(f"The C loops {compiled.status()}", markup=False, highlight=False)
+    """Train in every way."""
     columns = (
         TextColumn("{task.description}"),
         BarColumn(),

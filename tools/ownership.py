@@ -26,7 +26,7 @@ BUILT = (
     *ENVIRONMENTS,
     *("build/lib", "build/bdist.*", "build/gpu", "build/peers"),
     *("build/docs-env", "build/site", "build/ucx-env", "build/ucx-env.log"),
-    *("dist/gossip_hvd-*", "gossip_hvd.egg-info"),
+    *("dist/gossip_hvd-*", "gossip_hvd.egg-info", "gossip_hvd/buffer/loops-*"),
 )
 """What a clone's commands write beside its environment. Other files there are the user's."""
 

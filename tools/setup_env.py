@@ -43,6 +43,7 @@ TESTED_WITH = {
 COSTS = {"torch": (3, 0.3), "tensorflow": (3, 0.4), "dev": (1, 0.1)}
 """Rough minutes on two idle cores, and gigabytes of downloads, by extra."""
 ASK_NCCL = "import horovod.torch as hvd; print('NCCL', hvd.nccl_built())"
+ASK_LOOPS = "from gossip_hvd.buffer.compiled import library; print(library())"
 
 
 @dataclass(frozen=True)
@@ -84,6 +85,7 @@ def main() -> int:
         ("Virtual environment", make_venv),
         ("MPI", provide_mpi),
         ("Packages", install_packages),
+        ("C loops", build_loops),
         ("Horovod", install_horovod),
         ("Bytecode", compile_packages),
         ("Verification", verify),
@@ -297,6 +299,15 @@ def install_extras(environment: Environment, extras: Sequence[str]) -> None:
     """Install this package in place; its extra ``tensorflow`` is the build for the CPU."""
     package = f"{PROJECT}[{','.join(extras)}]"
     environment.install("--no-build-isolation", "-e", package, log="packages.log")
+
+
+def build_loops(choices: Choices) -> str:
+    """Build the C loops again if they do not load, as after a change to a C file."""
+    environment = choices.environment
+    if environment.ask(ASK_LOOPS):
+        return "are there"
+    environment.install("--no-build-isolation", "--no-deps", "-e", f"{PROJECT}", log="loops.log")
+    return "built"
 
 
 def install_horovod(choices: Choices) -> str:

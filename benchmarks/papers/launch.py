@@ -27,7 +27,6 @@ from benchmarks.race.saving import ROOT, about
 from benchmarks.testbed import Testbed, refusal
 from gossip_hvd.analysis.simulation.problems.fashion import fashion_samples
 from gossip_hvd.analysis.simulation.problems.samples import Samples
-from gossip_hvd.buffer import compiled
 
 CYCLE = {"HOROVOD_CYCLE_TIME": "5"}
 """Milliseconds between two negotiations of Horovod, in runs that sleep. With the default of 1 they
@@ -102,7 +101,6 @@ def launch(
     """
     for data in {case.data for case in cases}:
         save_samples(data)
-    compiled.status()  # A machine compiles the C loops once, which is no part of a run.
     case = cases[0]
     entrant = ENTRANTS[case.entrant]
     variables = {} if entrant.gossips else dict(TUNED)

@@ -32,7 +32,6 @@ from benchmarks.real_size.rows import (
     ROWS,
     SLEEP,
 )
-from gossip_hvd.buffer import compiled
 from tools.tables import Tables, markdown
 
 REPEATS, STEM = 3, "real-size"
@@ -60,7 +59,6 @@ def measure(name: str, repeats: int = REPEATS, width: int = 64) -> Measured:
         # Between hosts Horovod's thread keeps a core busy, which would slow the plain program too.
         Contender("gossip_hvd", "real_size", (*words, json.dumps(ours))),
     ]
-    compiled.status()  # A machine compiles the C loops once, which is no part of a step.
     found: Measured = {"row": name}
     for ranks in in_turns([(bench, contender) for contender in contenders], timeout=1200):
         for entrant in ranks[0]:

@@ -12,7 +12,7 @@ from gossip_hvd import messages
 from gossip_hvd.adapter import effects
 from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.buffer.compiled import compile_ahead
+from gossip_hvd.buffer import compiled
 from gossip_hvd.buffer.layout import Layout, bucket_bytes
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.engine.autotune.model_group import JobTuners
@@ -143,10 +143,9 @@ class EngineFactory:
                 drift_correction=options.drift_rules_on(len(cluster.nodes)),
             )
 
+        compiled.library()  # If it is not built, fail now and not hours later at the first loop.
         tuner = self._new_tuner(support)
         self._tuners.add(tuner)
-        if tuner.changes_options and not self._session.roster.stays_alone:
-            compile_ahead()
         if before is not None:
             tuner.take_over(before.tuner.stored())
         progress = ThreadProgress() if may_poll and self._needs_thread() else None

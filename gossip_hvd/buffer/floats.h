@@ -8,6 +8,12 @@
 #error "This processor rounds float32 results later than NumPy does."
 #endif
 
+/* A wrapper around the compiler may overrule the flags of setup.py. */
+#if __FAST_MATH__ || __FINITE_MATH_ONLY__ || __ASSOCIATIVE_MATH__ || __RECIPROCAL_MATH__ || \
+    __NO_SIGNED_ZEROS__
+#error "This compiler insists on fast-math, which changes the results."
+#endif
+
 #if defined(__x86_64__) && defined(__GNUC__) && !defined(__clang__)
 #define FAST __attribute__((target_clones("avx2", "default")))
 #else

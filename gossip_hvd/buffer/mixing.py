@@ -15,14 +15,13 @@ import math
 import struct
 from collections.abc import Iterator, Sequence
 from functools import cache, lru_cache
-from pathlib import Path
 from typing import Any
 
 import ml_dtypes
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from gossip_hvd.buffer.compiled import load
+from gossip_hvd.buffer.compiled import library
 
 Array = NDArray[Any]
 
@@ -337,4 +336,4 @@ def run(name: str, factors: Sequence[float], *arrays: Array) -> bool:
 
 @cache
 def _library() -> ctypes.CDLL | None:
-    return load(Path(__file__).with_suffix(".c"))
+    return library()

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 import ctypes
 from functools import cache
-from pathlib import Path
 
 import numpy as np
 
-from gossip_hvd.buffer.compiled import load
+from gossip_hvd.buffer.compiled import library
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, pointer
 from gossip_hvd.compression.codec import Records
@@ -81,4 +80,4 @@ def _arguments(message: Bytes, compact: Bytes, records: Records) -> tuple[object
 
 @cache
 def _library() -> ctypes.CDLL | None:
-    return load(Path(__file__).with_suffix(".c"))
+    return library()

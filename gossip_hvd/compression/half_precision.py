@@ -13,13 +13,12 @@ from __future__ import annotations
 
 import ctypes
 from functools import cache
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
 from gossip_hvd.buffer import mixing
-from gossip_hvd.buffer.compiled import load
+from gossip_hvd.buffer.compiled import library
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.rows import Rows
 
@@ -78,4 +77,4 @@ def rounded_for_mixing(values: Array, steps: Array, rows: Rows, precision: Preci
 
 @cache
 def _library() -> ctypes.CDLL | None:
-    return load(Path(__file__).with_suffix(".c"))
+    return library()

@@ -31,14 +31,13 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import cache
 from itertools import groupby
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from gossip_hvd import seeded_random
 from gossip_hvd.buffer import mixing
-from gossip_hvd.buffer.compiled import load
+from gossip_hvd.buffer.compiled import library
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, Scattered, pointer
 from gossip_hvd.buffer.threads import threads_for
@@ -179,7 +178,7 @@ CODECS.update(WIDTHS)
 
 @cache
 def _compiled() -> ctypes.CDLL | None:
-    return load(Path(__file__).with_suffix(".c"))
+    return library()
 
 
 def _address(array: Array | None) -> Any:

@@ -21,12 +21,11 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Iterator, Sequence
 from functools import cache
-from pathlib import Path
 from typing import ClassVar
 
 import numpy as np
 
-from gossip_hvd.buffer.compiled import load
+from gossip_hvd.buffer.compiled import library
 from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
@@ -209,4 +208,4 @@ def _unpacked(plane: Array) -> Array:
 
 @cache
 def _library() -> ctypes.CDLL | None:
-    return load(Path(__file__).with_suffix(".c"))
+    return library()

@@ -16,12 +16,11 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
-from pathlib import Path
 from typing import ClassVar, cast
 
 import numpy as np
 
-from gossip_hvd.buffer.compiled import load
+from gossip_hvd.buffer.compiled import library
 from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, Scattered, dtype_of, pointer
@@ -160,4 +159,4 @@ def _chances(first: int, size: int) -> Array:
 
 @cache
 def _library() -> ctypes.CDLL | None:
-    return load(Path(__file__).with_suffix(".c"))
+    return library()

@@ -17,7 +17,6 @@ from typing import Any
 
 from gossip_hvd import __version__
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.buffer import compiled
 from gossip_hvd.failures.redaction import HIDDEN, redacted
 from gossip_hvd.info.launch import launch_lines
 from gossip_hvd.methods import method_of
@@ -53,7 +52,6 @@ def report(nodes: Sequence[dict[str, Any]], tuning: dict[str, dict[str, str]]) -
         "system": f"{platform.platform()}, {os.cpu_count()} processors",
         "packages": {name: version for name in PACKAGES if (version := version_of(name))},
         "mpi": mpi_build(),
-        "c_loops": compiled.status(),
         "horovod": built,
         "nodes": list(nodes),
         "settings": settings(),
@@ -73,7 +71,6 @@ def as_text(facts: dict[str, Any]) -> str:
     lines += [f"  {name:16}{version}" for name, version in facts["packages"].items()]
     lines += [f"  {'MPI':16}{facts['mpi']['library']}"]
     lines += [f"  {'mpirun':16}{facts['mpi']['mpirun'] or 'is not on PATH'}"]
-    lines += [f"  {'C loops':16}{facts['c_loops']}"]
     lines += ["Horovod"]
     lines += [f"  {line}" for line in horovod_lines(facts["horovod"])]
     lines += ["this launch", *(f"  {line}" for line in launch_lines(facts["nodes"]))]

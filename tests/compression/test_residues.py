@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import ctypes
 import hashlib
 import os
-from pathlib import Path
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossip_hvd.buffer import compiled
 from gossip_hvd.buffer import threads as loop_threads
 from gossip_hvd.buffer.mixing import Array, dtype_of, scattered
 from gossip_hvd.compression import half_precision, modulo
@@ -203,46 +200,3 @@ def test_all_machines_write_the_same_bits(name: str) -> None:
     x = (np.arange(2 * ROW + 8) * 0.37 % 1 - 0.5).astype(np.float32)
     message, sent = written(WIDTHS[name], x, np.array([1e-2, 1e-3, 1e-4]), 77 / 256)
     assert hashlib.sha256(message.tobytes() + sent.tobytes()).hexdigest()[:16] == GOLDEN[name]
-
-
-def test_a_library_is_compiled_once_and_without_a_compiler_there_is_none(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    source = tmp_path / "answer.c"
-    source.write_text("int answer(void) { return 42; }\n")
-    monkeypatch.setenv("XDG_CACHE_HOME", f"{tmp_path}")
-    library = compiled.load(source)
-    assert isinstance(library, ctypes.CDLL)
-    assert library.answer() == 42
-    monkeypatch.setenv("PATH", "")
-    monkeypatch.delenv("CC", raising=False)
-    assert compiled.load(source) is not None
-    source.write_text("int answer(void) { return 43; }\n")
-    assert compiled.load(source) is None
-
-
-def test_no_library_is_loaded_that_another_user_could_have_written(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    source = tmp_path / "answer.c"
-    source.write_text("int answer(void) { return 42; }\n")
-    monkeypatch.setenv("XDG_CACHE_HOME", f"{tmp_path}")
-    assert compiled.load(source) is not None
-    (folder,) = (tmp_path / "gossip_hvd").iterdir()
-    folder.chmod(0o777)
-    assert compiled.load(source) is None
-
-
-def test_a_user_without_a_home_folder_needs_no_library(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A container may have such a user, which has a number but no name."""
-
-    def home() -> Path:
-        raise RuntimeError("Could not determine home directory.")
-
-    source = tmp_path / "answer.c"
-    source.write_text("int answer(void) { return 42; }\n")
-    monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
-    monkeypatch.setattr(Path, "home", home)
-    assert compiled.load(source) is None

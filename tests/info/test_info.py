@@ -25,7 +25,6 @@ def test_info_prints_what_horovod_was_built_for(capsys: pytest.CaptureFixture[st
     output = capsys.readouterr().out
     assert SUPPORTED.search(output)
     assert "NCCL for GPU tensors" in output
-    assert "C loops         are compiled, in " in output
     assert "built for pytorch 2." in output or "built for tensorflow 2." in output
     assert "build Horovod anew" not in output
     assert "timing backward default in PyTorch" in " ".join(output.split())

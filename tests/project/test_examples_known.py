@@ -33,7 +33,6 @@ def test_the_demo_trains_both_ways_on_its_link(monkeypatch, tmp_path) -> None:
     found = demo.run_all(console)
 
     shown = console.export_text()
-    assert shown.startswith("The C loops are compiled")
     in_bars = re.findall(r"1/1 epochs, ([\d.]+) s of training", shown)
     exact, advice = found.values()
     seconds = [exact["seconds"], advice["seconds"]]  # These are means, and a bar has rank 0's.

@@ -39,7 +39,6 @@ def test_a_row_has_the_slowest_rank_of_each_turn(monkeypatch):
         return [[horovod], [{AUTO: blocks(2, 1)}, {AUTO: blocks(1, 3)}]]
 
     monkeypatch.setattr(comparison, "in_turns", in_turns)
-    monkeypatch.setattr(comparison.compiled, "status", str)
     row = comparison.measure("eight")
     assert row[AUTO] == blocks(2, 3)
     assert comparison.table([row]).splitlines()[-1].split(" | ")[-1].startswith("**2.00")
@@ -55,7 +54,6 @@ def test_drift_correction_is_paired_with_the_same_job_without_it(monkeypatch):
         ]
 
     monkeypatch.setattr(comparison, "in_turns", in_turns)
-    monkeypatch.setattr(comparison.compiled, "status", str)
     assert "**1.25 ±0.25**" in comparison.drift_table([comparison.measure("drift-int4")])
 
 

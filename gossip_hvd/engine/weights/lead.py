@@ -18,12 +18,11 @@ from __future__ import annotations
 
 import ctypes
 from functools import cache, partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from gossip_hvd.buffer.compiled import load
+from gossip_hvd.buffer.compiled import library
 from gossip_hvd.engine.weights.values import Values
 from gossip_hvd.methods.contract import Slots, StepFactors
 from gossip_hvd.methods.plan import WEIGHTS
@@ -143,4 +142,4 @@ def _run_compiled(loop: str, x: Any, a: Any, *factors: float) -> bool:
 
 @cache
 def _library() -> ctypes.CDLL | None:
-    return load(Path(__file__).with_suffix(".c"))
+    return library()

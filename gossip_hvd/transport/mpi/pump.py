@@ -11,10 +11,9 @@ import ctypes
 import functools
 import time
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
-from gossip_hvd.buffer.compiled import load
+from gossip_hvd.buffer.compiled import library
 
 FRAGMENT = 5e-6
 """Processor seconds that a call takes longer, at least, if it moves a fragment."""
@@ -53,12 +52,11 @@ def _loop(call: Callable[[], object], idle: float, longest: float) -> float:
 
 @functools.cache
 def _compiled(mpi: Any) -> Callable[[float, float], float] | None:
-    """The same loop in ``pump.c``; None without a compiler."""
-    library = load(Path(__file__).with_suffix(".c"))
+    """The same loop in ``pump.c``; None if MPI's C function cannot be found."""
     probe = getattr(ctypes.CDLL(mpi.__file__), "MPI_Iprobe", None)
-    if library is None or probe is None:
+    if probe is None:
         return None
-    loop = library.gossip_pump
+    loop = library().gossip_pump
     loop.argtypes = [*[ctypes.c_void_p] * 2, *[ctypes.c_int] * 2, *[ctypes.c_double] * 2]
     loop.restype = ctypes.c_double
     handle = mpi._handleof(mpi.COMM_SELF)  # mpi4py 3 has no Comm.handle.

@@ -14,7 +14,6 @@ from slow_link import slow_link
 from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.adapter import engine_factory
 from gossip_hvd.adapter import options as adapter_options
 from gossip_hvd.advice import advise_for_attach
 from gossip_hvd.engine.autotune.tuner import ALARM
@@ -119,14 +118,6 @@ def test_skew_is_found_before_any_gossip_also_without_checks(me: Rank) -> None:
         assert run.is_equal_everywhere
         assert run.gossip.method.options() == {"bits": 7, "levels": 5}
         assert sum("since the nodes' data differ" in line for line in told) == (me.rank == 0)
-
-
-@on_ranks([Job(2)])
-def test_the_c_loops_are_compiled_before_steps_are_timed(me: Rank) -> None:
-    for method in ("auto", "allreduce"):
-        with mock.patch.object(engine_factory, "compile_ahead") as compile_ahead:
-            Training(me, method=method)
-        assert compile_ahead.called == (method == "auto")
 
 
 @on_ranks([Job(2)])

@@ -16,7 +16,6 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -336,9 +335,9 @@ def _square(gradient: torch.Tensor) -> torch.Tensor:
 
 @cache
 def _library() -> Any:
-    """Return the compiled loops; None if this machine cannot build or run them."""
-    library = compiled.load(Path(compiled.__file__).with_name("steps.c"))
-    if library is None or not library.gossip_usable():
+    """Return the compiled loops; None if this processor has no fused multiply-add."""
+    library = compiled.library()
+    if not library.gossip_usable():
         return None
     arrays = [ctypes.c_long, *[ctypes.c_void_p] * 3]
     floats = {"sgd": 6, "variance": 6, "adam": 7, "fused_adam": 11, "squares": 0}
