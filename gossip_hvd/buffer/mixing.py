@@ -5,7 +5,7 @@ its peers have sent. If ``sent`` is ``now``, this is x ← (1 − Σw) x + Σ w�
 Otherwise (sent earlier, or rounded for the wire) the difference form keeps the mean over all nodes
 exact: every s that one node subtracts is an r that another adds. Equal infinities do not differ, so
 a bias of −∞ stays. For float32 the loops of ``mixing.c`` do the same in one pass and without
-Python's lock, if there is a compiler.
+Python's lock.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import ctypes
 import math
 import struct
 from collections.abc import Iterator, Sequence
-from functools import cache, lru_cache
+from functools import lru_cache
 from typing import Any
 
 import ml_dtypes
@@ -123,7 +123,7 @@ def combine_scattered(
         weight: of the peer.
 
     Returns:
-        Whether the results are finite; None if nothing was mixed, since the loop cannot be used.
+        Whether the results are finite; None if nothing was mixed, since a tensor is not aligned.
     """
     how = ctypes.c_float(weight), ctypes.c_float(1.0 - weight), int(weight == 0.5)
     return _run_scattered("blend", tensors, places, how, predicted, received)
@@ -144,10 +144,10 @@ def _run_scattered(
     sent: Array | None,
     received: Array,
 ) -> bool | None:
-    if (library := _library()) is None or (where := scattered(tensors, places)) is None:
+    if (where := scattered(tensors, places)) is None:
         return None
     values = None if sent is None else pointer(sent), pointer(received)
-    return bool(getattr(library, f"gossip_{name}_scattered")(*where, *factors, *values))
+    return bool(getattr(library(), f"gossip_{name}_scattered")(*where, *factors, *values))
 
 
 def scattered(tensors: Sequence[Array], places: bytes) -> Scattered | None:
@@ -303,10 +303,10 @@ def mean(values: Sequence[Array], out: Array, masses: Sequence[float] = ()) -> N
             pairs = zip(values, masses, strict=True)
             mean([np.multiply(one[part], m, dtype=np.float64) for one, m in pairs], out[part])
         return
-    if fit(*values, out) and (library := _library()) is not None:
+    if fit(*values, out):
         starts = (ctypes.c_void_p * len(values))(*(one.ctypes.data for one in values))
         sizes = map(ctypes.c_long, (out.size, len(values)))
-        library.gossip_mean(*sizes, starts, pointer(out))
+        library().gossip_mean(*sizes, starts, pointer(out))
         return
     total = np.empty(min(BLOCK, out.size), np.float64)
     for part in cache_blocks(out.size):
@@ -324,16 +324,11 @@ def fit(*arrays: Array) -> bool:
     for array in arrays:
         if array.shape != shape or array.dtype != FLOAT32 or not array.flags.carray:
             return False
-    return _library() is not None
+    return True
 
 
 def run(name: str, factors: Sequence[float], *arrays: Array) -> bool:
     """Run the loop of that name on arrays that ``fit``; returns whether its results are finite."""
-    loop = getattr(_library(), f"gossip_{name}")
+    loop = getattr(library(), f"gossip_{name}")
     pointers = map(pointer, arrays)
     return bool(loop(ctypes.c_long(arrays[0].size), *map(ctypes.c_float, factors), *pointers))
-
-
-@cache
-def _library() -> ctypes.CDLL | None:
-    return library()

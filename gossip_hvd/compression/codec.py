@@ -169,7 +169,7 @@ class BlockCodec(Codec):
     @property
     @abstractmethod
     def loops(self) -> ctypes.CDLL | None:
-        """The library with the ``range_loops``; None without a C compiler or blocks of 16."""
+        """The library with the ``range_loops``; None unless a block has 16 values."""
 
     @property
     def range_loops(self) -> tuple[str, str]:
@@ -185,9 +185,9 @@ class FusedCodec(Codec):
     """A codec of an all-reduce whose loops read and write float32 tensors where they lie."""
 
     @property
-    @abstractmethod
     def has_loops(self) -> bool:
-        """Whether the two methods below can be used, which need a C compiler."""
+        """Whether the two methods below can be used."""
+        return True
 
     @abstractmethod
     def encode_mean(self, x: Scattered, received: Sequence[Bytes], out: Bytes, side: Side) -> None:

@@ -2,19 +2,18 @@
 
 A *compact* message has one bit for each record, which is 1 unless it is empty; then the bytes that
 belong to no record; and then the head and the body of each record that is not empty.
-``empty_blocks.c`` has the same loops for a compiler.
+The loops are in ``empty_blocks.c``.
 """
 
 from __future__ import annotations
 
 import ctypes
-from functools import cache
 
 import numpy as np
 
 from gossip_hvd.buffer.compiled import library
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.buffer.mixing import Array, pointer
+from gossip_hvd.buffer.mixing import pointer
 from gossip_hvd.compression.codec import Records
 
 
@@ -23,13 +22,7 @@ def compacted(message: Bytes, records: Records) -> Bytes:
     flags, start = _sizes(message, records)
     compact = np.empty(flags + message.size, np.uint8)
     compact[flags:start] = message[message.size - (start - flags) :]
-    if (library := _library()) is not None:
-        filled = library.gossip_compact(*_arguments(message, compact, records))
-    else:
-        rows = np.hstack(_heads_and_bodies(message, records))
-        is_filled = (rows != np.frombuffer(records.head + records.body, np.uint8)).any(axis=1)
-        compact[:flags], kept = np.packbits(is_filled, bitorder="little"), rows[is_filled]
-        compact[start : start + kept.size], filled = kept.ravel(), len(kept)
+    filled = library().gossip_compact(*_arguments(message, compact, records))
     return compact[: start + filled * _width(records)].copy()
 
 
@@ -43,17 +36,7 @@ def expand(compact: Bytes, message: Bytes, records: Records) -> None:
     """Write the message that has this compact form; more bytes may follow that."""
     flags, start = _sizes(message, records)
     message[message.size - (start - flags) :] = compact[flags:start]
-    if (library := _library()) is not None:
-        library.gossip_expand(*_arguments(message, compact, records))
-        return
-    is_filled = np.unpackbits(compact[:flags], count=records.number, bitorder="little").view(bool)
-    kept = compact[start : compact_size(compact, message, records)].reshape(-1, _width(records))
-    parts = np.hsplit(kept, [len(records.head)])
-    for rows, empty, part in zip(
-        _heads_and_bodies(message, records), records[1:], parts, strict=True
-    ):
-        rows[...] = np.frombuffer(empty, np.uint8)
-        rows[is_filled] = part
+    library().gossip_expand(*_arguments(message, compact, records))
 
 
 def _width(records: Records) -> int:
@@ -66,18 +49,7 @@ def _sizes(message: Bytes, records: Records) -> tuple[int, int]:
     return flags, flags + message.size - records.number * _width(records)
 
 
-def _heads_and_bodies(message: Bytes, records: Records) -> tuple[Array, Array]:
-    count, head, body = records.number, len(records.head), len(records.body)
-    heads, bodies = message[: count * head], message[count * head : count * (head + body)]
-    return heads.reshape(count, head), bodies.reshape(count, body)
-
-
 def _arguments(message: Bytes, compact: Bytes, records: Records) -> tuple[object, ...]:
     sizes = records.number, len(records.head), len(records.body), _sizes(message, records)[1]
     empty = records.head + records.body
     return pointer(message), pointer(compact), empty, *map(ctypes.c_long, sizes)
-
-
-@cache
-def _library() -> ctypes.CDLL | None:
-    return library()

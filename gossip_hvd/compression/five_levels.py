@@ -11,7 +11,7 @@ value of 2³² or more is read as NaN, but for its zeros, as if it were not fini
 
 Three blocks make a *record*: their integers as numbers of three digits in base 5, each in 7 bits,
 and then their scales. The last record has no scales for blocks that it lacks. ``five_levels.c`` has
-the same loops for a compiler.
+the loops for blocks of 16 values; NumPy computes the shorter blocks of float64.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cache, cached_property
+from functools import cached_property
 from typing import Any, ClassVar
 
 import numpy as np
@@ -65,7 +65,7 @@ class FiveLevels(BlockCodec):
     @property
     def loops(self) -> ctypes.CDLL | None:
         """See ``BlockCodec``."""
-        return _library() if self.block == 16 else None
+        return library() if self.block == 16 else None
 
     @property
     def width(self) -> int:
@@ -153,8 +153,3 @@ def row_sums(matrix: Any) -> Any:
     while sums.shape[1] > 1:
         sums = sums[:, ::2] + sums[:, 1::2]
     return sums[:, 0]
-
-
-@cache
-def _library() -> ctypes.CDLL | None:
-    return library()

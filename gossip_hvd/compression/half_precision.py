@@ -12,7 +12,6 @@ its receivers compute the same values, and half of them can be added to x withou
 from __future__ import annotations
 
 import ctypes
-from functools import cache
 from typing import NamedTuple
 
 import numpy as np
@@ -61,11 +60,11 @@ def rounded_for_mixing(values: Array, steps: Array, rows: Rows, precision: Preci
     """
     with np.errstate(over="ignore"):
         margins = (MARGIN * steps).astype(np.float32)
-    if mixing.fit(values) and (library := _library()) is not None:
+    if mixing.fit(values):
         out = np.empty_like(values)
         of_rows = ctypes.c_long(rows.count), *map(mixing.pointer, (rows.sizes, margins))
         constants = map(ctypes.c_float, precision)
-        library.gossip_round(*of_rows, *constants, *map(mixing.pointer, (values, out)))
+        library().gossip_round(*of_rows, *constants, *map(mixing.pointer, (values, out)))
         return out
     with np.errstate(over="ignore", invalid="ignore"):
         sizes = np.abs(values) + rows.spread(margins)
@@ -73,8 +72,3 @@ def rounded_for_mixing(values: Array, steps: Array, rows: Rows, precision: Preci
         once = np.maximum(powers, np.float32(precision.least)) * np.float32(precision.magic)
         twice = once + once
         return np.where(np.isfinite(twice), values + once - once + twice - twice, values)
-
-
-@cache
-def _library() -> ctypes.CDLL | None:
-    return library()

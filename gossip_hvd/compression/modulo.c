@@ -1,4 +1,4 @@
-/* The loops of modulo.py in one pass over each row; the same operations, so the same bits. */
+/* The loops of modulo.py, each in one pass over a row. */
 
 #include <math.h>
 #include <pthread.h>

@@ -20,17 +20,14 @@ Lu and De Sa, "Moniqua: modulo quantized communication in decentralized SGD", IC
 
 κ is read from the bits of a float32: adding 1.5 · 2²³ to a number below 2²² rounds it to an
 integer, which is then the low part of the sum's bits. IEEE 754 defines every operation here, so all
-processors find the same bits. ``modulo.c`` has the same loops for a compiler, which are about
-ten times as fast.
+processors find the same bits. The loops are in ``modulo.c``.
 """
 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import cache
-from itertools import groupby
 from typing import Any
 
 import numpy as np
@@ -46,9 +43,6 @@ from gossip_hvd.compression.relative import RelativeCodec
 from gossip_hvd.compression.rows import ROW as ROW
 from gossip_hvd.compression.rows import Rows
 from gossip_hvd.compression.rows import rows_of as rows_of
-
-BATCH = 32
-"""Rows that NumPy works on at once, so that its scratch memory stays in the cache."""
 
 HEAD = np.dtype([("step", np.float32), ("hash", np.uint32)])
 """What comes with every row, beside its residues."""
@@ -91,19 +85,14 @@ class Modulo(RelativeCodec):
 
         No receiver can decode a row whose distance is infinite.
         """
-        sent, distances = side.own, side.distances
+        sent = side.own
         assert sent is not None
-        assert distances is not None
-        compiled = _compiled()
-        if sent is not values and not (compiled and mixing.fit(values, sent)):
+        assert side.distances is not None
+        if sent is not values and not mixing.fit(values, sent):
             sent[...] = values
             values = sent
-        if compiled is None:
-            rows = side.rows or Rows(values.size)
-            _NumPy.write(sent, rows, self, side.key / 256, distances, *self._parts(out, rows))
-        else:
-            reach = ctypes.c_float(self.reach)
-            compiled.gossip_write(*self._arguments(out, side), _address(values), reach)
+        reach = ctypes.c_float(self.reach)
+        library().gossip_write(*self._arguments(out, side), _address(values), reach)
 
     def decode(self, message: Bytes, side: Side) -> Array:
         """The sender's x̂; wrong in the rows whose ``side.distances`` become infinite."""
@@ -114,19 +103,13 @@ class Modulo(RelativeCodec):
 
     def measure(self, message: Bytes, side: Side, out: Array | None = None) -> None:
         """Find only ``side.distances``: the largest difference of the two nodes in each row."""
-        near, distances = side.own, side.distances
-        assert near is not None
-        assert distances is not None
-        if (compiled := _compiled()) is not None:
-            compiled.gossip_read(*self._arguments(message, side), _address(out))
-            return
-        rows = side.rows or Rows(near.size)
-        _NumPy.read(*self._parts(message, rows), near, rows, self, side.key / 256, distances, out)
+        assert side.distances is not None
+        library().gossip_read(*self._arguments(message, side), _address(out))
 
     @property
     def can_mix(self) -> bool:
-        """Whether the C loops are compiled."""
-        return _compiled() is not None
+        """See ``RelativeCodec``."""
+        return True
 
     def mix(
         self,
@@ -141,11 +124,9 @@ class Modulo(RelativeCodec):
         momentum: float = 0.0,
     ) -> bool:
         """See ``RelativeCodec``."""
-        compiled = _compiled()
-        assert compiled is not None
         how = _address(again), ctypes.c_float(weight), int(renews)
         drift = _address(ahead), ctypes.c_float(momentum)
-        return bool(compiled.gossip_mix(*self._arguments(message, side), *how, *drift, *x))
+        return bool(library().gossip_mix(*self._arguments(message, side), *how, *drift, *x))
 
     def key(self, seed: int, number: int) -> int:
         """256 o."""
@@ -153,14 +134,9 @@ class Modulo(RelativeCodec):
 
     def coarsest(self, messages: Iterable[Bytes], rows: Rows) -> Array:
         """The largest step s of each row."""
-        steps = [self._parts(one, rows)[0]["step"] for one in messages]
+        steps = [one[: rows.count * HEAD.itemsize].view(HEAD)["step"] for one in messages]
         found: Array = np.max(steps, axis=0, where=np.isfinite(steps), initial=0)
         return found
-
-    def _parts(self, message: Bytes, rows: Rows) -> tuple[Array, Bytes]:
-        """The heads of the rows, and the residues."""
-        middle = rows.count * HEAD.itemsize
-        return message[:middle].view(HEAD), message[middle:]
 
     def _arguments(self, message: Bytes, side: Side) -> tuple[Any, ...]:
         """Return those with which every function of ``modulo.c`` begins."""
@@ -176,120 +152,11 @@ WIDTHS = {"int8": Modulo(8, 2.0), "int6": Modulo(6, 1.75), "int4": Modulo(4, 1.2
 CODECS.update(WIDTHS)
 
 
-@cache
-def _compiled() -> ctypes.CDLL | None:
-    return library()
-
-
 def _address(array: Array | None) -> Any:
     """Return a contiguous array as the argument of a C function, even if it is read-only."""
     if array is None:
         return None
     return pointer(array) if array.flags.writeable else ctypes.c_void_p(array.ctypes.data)
-
-
-class _NumPy:
-    """The same loops in NumPy."""
-
-    @staticmethod
-    def write(
-        x: Array,
-        rows: Rows,
-        width: Modulo,
-        offset: float,
-        distances: Array,
-        heads: Array,
-        residues: Bytes,
-    ) -> None:
-        bits = width.bits
-        for batch, place in _batches(rows):
-            part = x[place].reshape(batch.stop - batch.start, -1)
-            heads["step"][batch] = _steps(part, distances[batch], width)
-            steps = heads["step"][batch, None]
-            points = _points(part, steps, offset)
-            heads["hash"][batch] = _hash(points, steps)
-            packed = pack(_low(points), bits)
-            residues[place.start * bits // 8 :][: packed.size] = packed.ravel()
-            np.copyto(part, _values(points, steps, offset), where=np.isfinite(steps))
-
-    @staticmethod
-    def read(
-        heads: Array,
-        residues: Bytes,
-        near: Array,
-        rows: Rows,
-        width: Modulo,
-        offset: float,
-        distances: Array,
-        out: Array | None,
-    ) -> None:
-        bits, unused = width.bits, 8 - width.bits
-        for batch, place in _batches(rows):
-            part = near[place].reshape(batch.stop - batch.start, -1)
-            steps = heads["step"][batch, None]
-            points = _points(part, steps, offset)
-            packed = residues[place.start * bits // 8 : place.stop * bits // 8]
-            apart = unpack(packed.reshape(len(part), -1), bits) - _low(points)
-            # Of all numbers of this class the one nearest to zero: the highest bit is a sign.
-            nearest = (apart << unused).view(np.int8) >> unused
-            points.view(np.int32)[...] += nearest
-            far = np.abs(nearest.astype(np.int16)).max(axis=1)
-            right = (_hash(points, steps) == heads["hash"][batch]) & np.isfinite(steps[:, 0])
-            with np.errstate(invalid="ignore"):
-                distances[batch] = np.where(right, far * steps[:, 0], np.inf)
-            if out is not None:
-                out[place] = _values(points, steps, offset).ravel()
-
-
-def _batches(rows: Rows) -> Iterator[tuple[slice, slice]]:
-    """Slices of neighbouring rows that have one length, and of their values."""
-    first = start = 0
-    for size, run in groupby(rows.sizes.tolist()):
-        end = first + len([*run])
-        while first < end:
-            count = min(BATCH, end - first)
-            yield slice(first, first + count), slice(start, start + count * size)
-            first, start = first + count, start + count * size
-
-
-def _steps(x: Array, distances: Array, width: Modulo) -> Array:
-    """The step of each row; infinite if a value is not finite."""
-    # Without its sign bit a float is ordered as an integer is, and so a NaN is the largest.
-    largest = (x.view(np.uint32) & 0x7FFFFFFF).max(axis=1).view(np.float32)
-    steps = np.fmax(np.fmax(distances / np.float32(width.reach), largest * FINEST), TINY)
-    return np.where(np.isfinite(largest), steps, np.float32(np.inf))
-
-
-def _points(x: Array, steps: Array, offset: float) -> Array:
-    """κ of the nearest points, as float32 numbers κ + 1.5 · 2²³."""
-    with np.errstate(over="ignore", invalid="ignore"):
-        points = x * (np.float32(1) / steps)
-    points -= np.float32(offset)
-    points += MAGIC
-    return points
-
-
-def _values(points: Array, steps: Array, offset: float) -> Array:
-    """The points themselves, s (κ + o), but 0 for the nearest to it; overwrites ``points``."""
-    is_zero = points == MAGIC - np.float32(offset)
-    with np.errstate(over="ignore", invalid="ignore"):
-        points -= MAGIC
-        points += np.float32(offset)
-        points *= steps
-    points[is_zero] = 0
-    return points
-
-
-def _hash(points: Array, steps: Array) -> Array:
-    integers, factors = points.view(np.uint32), FACTORS[: points.shape[1]]
-    total = np.einsum("ij,j->i", integers, factors, dtype=np.uint64, casting="safe")
-    hashes: Array = (total >> 8).astype(np.uint32) ^ steps[:, 0].view(np.uint32)
-    return hashes
-
-
-def _low(points: Array) -> Bytes:
-    """The lowest 8 bits of each κ."""
-    return points.view(np.uint32).astype(np.uint8)
 
 
 def pack(low: Bytes, bits: int) -> Bytes:

@@ -17,7 +17,8 @@ zero in the whole block erases its history, and the next one gives all its value
 Further means then count as spikes, and let the ratios grow by a factor of 2 each.
 
 v is kept as the upper 16 bits of a float32. A message ends with a checksum of v, since nodes that
-differed in it would read wrong gradients. ``normalized.c`` has the same loops for a compiler.
+differed in it would read wrong gradients. ``normalized.c`` has the loops for blocks of 16
+values; NumPy computes the shorter blocks of float64.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ import ctypes
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cache, cached_property
+from functools import cached_property
 from typing import ClassVar, cast
 from zlib import crc32
 
@@ -112,7 +113,7 @@ class Normalized(FusedCodec):
     @property
     def has_loops(self) -> bool:
         """See ``FusedCodec``."""
-        return self.inner.loops is not None and _library() is not None
+        return self.inner.loops is not None
 
     def encode_mean(self, x: Scattered, received: Sequence[Bytes], out: Bytes, side: Side) -> None:
         """See ``FusedCodec``."""
@@ -122,12 +123,12 @@ class Normalized(FusedCodec):
         addresses = map(ctypes.addressof, map(pointer, received))
         terms = ctypes.c_long(len(received)), struct.pack(f"{len(received)}P", *addresses)
         first = ctypes.c_uint32(self.inner.first_number(side))
-        _loops().gossip_normalized_mean(*self._arguments(out, side), *x, first, *terms)
+        library().gossip_normalized_mean(*self._arguments(out, side), *x, first, *terms)
 
     def decode_into(self, message: Bytes, x: Scattered, side: Side) -> None:
         """See ``FusedCodec``."""
         require_signature(message, side)
-        _loops().gossip_normalized_into(*self._arguments(message, side), *x)
+        library().gossip_normalized_into(*self._arguments(message, side), *x)
 
     def learn(self, message: Bytes, side: Side, period: int) -> None:
         """Update ``side.squares`` by the mean in a message.
@@ -138,7 +139,7 @@ class Normalized(FusedCodec):
         first = side.address // self.inner.itemsize + side.key % period * STRIPE
         if self.has_loops:
             turns = ctypes.c_long(first), ctypes.c_long(period)
-            _loops().gossip_normalized_learn(*self._arguments(message, side), *turns)
+            library().gossip_normalized_learn(*self._arguments(message, side), *turns)
             return
         squares = side.squares.reshape(-1, self.inner.block)
         sizes = np.abs(self.decode(message, side)).reshape(squares.shape)
@@ -228,12 +229,3 @@ def _updated(old: Array, sizes: Array) -> Array:
 
 def _whole(x: Array) -> Scattered:
     return ctypes.c_long(1), struct.pack("3l", x.size, 0, 0), struct.pack("P", x.ctypes.data)
-
-
-def _loops() -> ctypes.CDLL:
-    return cast(ctypes.CDLL, _library())
-
-
-@cache
-def _library() -> ctypes.CDLL | None:
-    return library()

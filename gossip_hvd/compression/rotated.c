@@ -1,9 +1,9 @@
-/* The loops of rotated.py, with the same bits. A block is 16 rows of 8 values. */
+/* The loops of rotated.py. A block is 16 rows of 8 values. */
 
 #include "../buffer/floats.h"
 
 #if __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
-#error "This processor would write other messages than NumPy does."
+#error "This processor would write other messages than little-endian ones do."
 #endif
 
 #define ROWS 16

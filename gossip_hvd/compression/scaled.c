@@ -1,11 +1,11 @@
-/* The loops of scaled.py, with the same bits. A message has all scales, then all integers. */
+/* The loops of scaled.py. A message has all scales, then all integers. */
 
 #include <math.h>
 
 #include "../buffer/floats.h"
 
 #if __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
-#error "This processor would write other messages than NumPy does."
+#error "This processor would write other messages than little-endian ones do."
 #endif
 
 #define NOT_FINITE 255

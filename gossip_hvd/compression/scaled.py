@@ -6,7 +6,7 @@ stays zero. A block with a value that is not finite in float32 is read as NaN, b
 the padding behind a tensor would keep a NaN for ever.
 
 No block holds parts of two tensors, and u follows from a key and the value's address. So the result
-does not depend on how the model is cut into chunks. ``scaled.c`` has the same loops for a compiler.
+does not depend on how the model is cut into chunks. The loops are in ``scaled.c``.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ import ctypes
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cache, cached_property
-from typing import ClassVar, cast
+from functools import cached_property
+from typing import ClassVar
 
 import numpy as np
 
@@ -30,7 +30,7 @@ NOT_FINITE = 255
 """The scale of a block that is read as NaN; all others are the exponent of s as a float32."""
 
 MULTIPLIERS = 0x85EBCA6B, 0xC2B2AE35
-"""Those of ``scrambled``."""
+"""Those of MurmurHash3's finaliser, which turns a value's number into u."""
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class Scaled(FusedCodec, BlockCodec):
     @property
     def loops(self) -> ctypes.CDLL | None:
         """See ``BlockCodec``."""
-        return _library() if self.block == 16 else None
+        return library() if self.block == 16 else None
 
     @property
     def most(self) -> int:
@@ -75,42 +75,32 @@ class Scaled(FusedCodec, BlockCodec):
 
     @cached_property
     def _empty_block(self) -> bytes:
-        return self._written(np.zeros((1, self.block), np.float32), 0).tobytes()
+        message = np.empty(self.nbytes(self.block), np.uint8)
+        self.encode(np.zeros(self.block, np.float32), message, Side())
+        return message.tobytes()
 
     def encode(self, values: Array, out: Bytes, side: Side) -> None:
         """See ``Codec``."""
         with np.errstate(over="ignore"):
             x = np.ascontiguousarray(values, np.float32)
-        first = self.first_number(side)
-        if (library := _library()) is not None:
-            library.gossip_scale(*self._arguments(x, out), ctypes.c_uint32(first))
-        else:
-            out[...] = self._written(x.reshape(-1, self.block), first)
+        library().gossip_scale(*self._arguments(x, out), ctypes.c_uint32(self.first_number(side)))
 
     def decode(self, message: Bytes, side: Side) -> Array:
         """The values of a message, in float32."""
-        blocks = message.size // self.nbytes(self.block)
-        if (library := _library()) is None:
-            return self._read(message[:blocks, None], message[blocks:])
-        x = np.empty(blocks * self.block, np.float32) if side.out is None else side.out
-        library.gossip_unscale(*self._arguments(x, message))
+        x = np.empty(self.size_of(message), np.float32) if side.out is None else side.out
+        library().gossip_unscale(*self._arguments(x, message))
         return x
-
-    @property
-    def has_loops(self) -> bool:
-        """See ``FusedCodec``."""
-        return _library() is not None
 
     def encode_mean(self, x: Scattered, received: Sequence[Bytes], out: Bytes, side: Side) -> None:
         """See ``FusedCodec``."""
         addresses = map(ctypes.addressof, map(pointer, received))
         terms = ctypes.c_long(len(received)), struct.pack(f"{len(received)}P", *addresses)
         first = ctypes.c_uint32(self.first_number(side))
-        cast(ctypes.CDLL, _library()).gossip_scale_mean(*x, *self._message(out), first, *terms)
+        library().gossip_scale_mean(*x, *self._message(out), first, *terms)
 
     def decode_into(self, message: Bytes, x: Scattered, side: Side) -> None:
         """See ``FusedCodec``."""
-        cast(ctypes.CDLL, _library()).gossip_unscale_into(*x, *self._message(message))
+        library().gossip_unscale_into(*x, *self._message(message))
 
     def _message(self, message: Bytes) -> tuple[object, ...]:
         return pointer(message), ctypes.c_long(self.size_of(message)), self.bits
@@ -120,43 +110,5 @@ class Scaled(FusedCodec, BlockCodec):
         pointers = (ctypes.c_void_p(array.ctypes.data) for array in (x, message))
         return *pointers, ctypes.c_long(x.size), self.block, self.bits
 
-    def _written(self, x: Array, first: int) -> Bytes:
-        largest = np.abs(x).max(axis=1, keepdims=True)
-        with np.errstate(invalid="ignore"):
-            scales = ((largest / np.float32(self.most)).view(np.uint32) + 0x7FFFFF) >> 23
-        scales = np.where(scales < NOT_FINITE, np.maximum(scales, 16), NOT_FINITE)
-        # x/s with 16 bits behind the point
-        fine = x * ((270 - scales) << 23).view(np.float32)
-        fine = np.where(scales < NOT_FINITE, fine, (x != 0) * np.float32(2**16))
-        whole = (fine.astype(np.int32).ravel() + _chances(first, x.size) >> 16) + self.most
-        bits = np.unpackbits(whole.astype(np.uint8)[:, None], 1, self.bits, "little")
-        return np.append(scales.astype(np.uint8), np.packbits(bits, bitorder="little"))
-
-    def _read(self, scales: Bytes, packed: Bytes) -> Array:
-        bits = np.unpackbits(packed, bitorder="little").reshape(-1, self.bits)
-        whole = np.packbits(bits, 1, "little").reshape(-1, self.block) - np.float32(self.most)
-        with np.errstate(over="ignore", invalid="ignore"):
-            values = whole * (scales.astype(np.uint32) << 23).view(np.float32)
-        spoilt = np.where(whole, np.float32("nan"), whole)
-        return np.where(scales < NOT_FINITE, values, spoilt).ravel()
-
 
 CODECS.update({f"scaled{bits}": Scaled(bits) for bits in range(2, 9)})
-
-
-def scrambled(word: Array) -> Array:
-    """32 random bits for each of these numbers: MurmurHash3's finaliser."""
-    word = (word ^ word >> 16) * np.uint32(MULTIPLIERS[0])
-    word = (word ^ word >> 13) * np.uint32(MULTIPLIERS[1])
-    word ^= word >> 16
-    return word
-
-
-def _chances(first: int, size: int) -> Array:
-    """2¹⁶ u for ``size`` values."""
-    return (scrambled(np.arange(size, dtype=np.uint32) + np.uint32(first)) >> 16).view(np.int32)
-
-
-@cache
-def _library() -> ctypes.CDLL | None:
-    return library()

@@ -1,11 +1,11 @@
-/* The loops of sparse.py, with the same bits: `rows` blocks of n values, `nbytes` for each. */
+/* The loops of sparse.py: `rows` blocks of n values, `nbytes` for each. */
 
 #include <math.h>
 
 #include "../buffer/floats.h"
 
 #if __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
-#error "This processor would write other messages than NumPy does."
+#error "This processor would write other messages than little-endian ones do."
 #endif
 
 #define BLOCK 4096

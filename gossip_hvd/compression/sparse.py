@@ -11,7 +11,7 @@ Indices have the code of Elias and Fano, whose size depends on n and k only. So 
     k × (2 + l) bits each value's sign, its level, and the low l bits of its index
     k + n / 2ˡ bits  for the j-th value, a one at j + (index >> l)
 
-which is 9 bits a value at k / n = 3 %. ``sparse.c`` has the same loops for a compiler.
+which is 9 bits a value at k / n = 3 %. The loops are in ``sparse.c``.
 """
 
 from __future__ import annotations
@@ -73,10 +73,7 @@ class TopK(Codec):
         with np.errstate(over="ignore"):
             x = np.ascontiguousarray(values, np.float32)
         for rows, packed, k, low in self._rows(x, out):
-            if (library := _library()) is None:
-                packed[...] = _written(rows, k, low)
-            else:
-                library.gossip_select(*_arguments(rows, packed, k, low))
+            library().gossip_select(*_arguments(rows, packed, k, low))
 
     def decode(self, message: Bytes, side: Side) -> Array:
         """The values, in ``side.out``: a message does not say how many there are."""
@@ -88,40 +85,21 @@ class TopK(Codec):
     def add(self, message: Bytes, weight: float, out: Array) -> None:
         """Only the kept values are touched."""
         for rows, packed, k, low in self._rows(out, message):
-            if (library := _library()) is None:
-                _add(rows, packed, k, low, np.float32(weight))
-            else:
-                library.gossip_scatter(*_arguments(rows, packed, k, low), ctypes.c_float(weight))
+            library().gossip_scatter(*_arguments(rows, packed, k, low), ctypes.c_float(weight))
 
     def summed(self, messages: Mapping[int, Bytes], shares: Sequence[float], size: int) -> Array:
-        """Σ πⱼ cⱼ, after ``clip_agreement``."""
+        """Σ πⱼ cⱼ, clipped as by ``clip_agreement``."""
         if self.least_factor == 1 or len(messages) < 2:
             return super().summed(messages, shares, size)
         ordered = [messages[node] for node in sorted(messages)]
         weights = [shares[node] if shares else 1 / len(messages) for node in sorted(messages)]
-        if (library := _library()) is not None:
-            return self._summed_by(library, ordered, weights, size)
-        total, term, votes, sent = np.zeros((4, size), np.float32)
-        for message, weight in zip(ordered, weights, strict=True):
-            self.decode(message, Side(out=term))
-            total += term * np.float32(weight)
-            votes += np.sign(term, out=term)
-            sent += np.abs(term, out=term)
-        self.clip_agreement(total, votes, sent, [size])
-        values: Array = total
-        return values
-
-    def _summed_by(
-        self, library: ctypes.CDLL, messages: Sequence[Bytes], weights: Sequence[float], size: int
-    ) -> Array:
-        """Compute ``summed`` by the compiled loops, block by block."""
-        total, count = np.empty(size, np.float32), len(messages)
+        total, count = np.empty(size, np.float32), len(ordered)
         factors = (ctypes.c_float * count)(*weights), ctypes.c_float(self.least_factor)
-        by_message = (self._rows(total, np.ascontiguousarray(one)) for one in messages)
+        by_message = (self._rows(total, np.ascontiguousarray(one)) for one in ordered)
         for blocks in zip(*by_message, strict=True):
             out, _, *layout = _arguments(*blocks[0])
             addresses = (ctypes.c_void_p * count)(*(packed.ctypes.data for _, packed, *_ in blocks))
-            library.gossip_clipped_sum(out, addresses, *layout, count, *factors)
+            library().gossip_clipped_sum(out, addresses, *layout, count, *factors)
         return total
 
     def clip_agreement(self, total: Any, votes: Any, sent: Any, sizes: Iterable[int]) -> None:
@@ -167,45 +145,3 @@ def blocks_of(size: int) -> list[tuple[int, int]]:
 def _arguments(rows: Array, packed: Bytes, k: int, low: int) -> tuple[object, ...]:
     pointers = (ctypes.c_void_p(array.ctypes.data) for array in (rows, packed))
     return *pointers, *rows.shape, packed.shape[1], k, low
-
-
-def _written(x: Array, k: int, low: int) -> Bytes:
-    n = x.shape[1]
-    keys = (x.view(np.uint32) >> 16 & 0x7FFF).astype(np.int32)
-    places = np.argsort(-keys, axis=1, kind="stable")[:, :k]
-    places = np.sort(np.where(np.take_along_axis(keys, places, 1) > 0, places, n), axis=1)
-    kept = places < n
-    values = np.where(kept, np.take_along_axis(x, places % n, 1), np.float32(0))
-    sizes = np.abs(values).astype(np.float64)
-
-    def mean(chosen: Array) -> Array:
-        total = np.cumsum(np.where(chosen, sizes, 0), axis=1)[:, -1:]
-        return np.asarray(total / np.maximum(1, chosen.sum(axis=1, keepdims=True)))
-
-    with np.errstate(invalid="ignore"):
-        large = sizes > mean(kept)
-    levels = np.hstack([mean(kept & ~large), mean(large)]).astype(np.float32).view(np.uint32)
-    levels = np.where(keys.max(axis=1, keepdims=True) < INFINITE, levels + 0x8000 >> 16, NAN)
-    codes = (np.signbit(values) | large << 1 | places << 2) * kept
-    fields = (codes[:, :, None] >> np.arange(2 + low) & 1).astype(np.uint8)
-    ones = np.zeros((len(x), k + (n - 1 >> low)), np.uint8)
-    row, j = np.nonzero(kept)
-    ones[row, j + (places[row, j] >> low)] = 1
-    bits = np.packbits(np.hstack([fields.reshape(len(x), -1), ones]), 1, "little")
-    return np.hstack([levels.astype(np.uint16).view(np.uint8), bits])
-
-
-def _add(x: Array, packed: Bytes, k: int, low: int, weight: np.float32) -> None:
-    levels = (packed[:, :4].copy().view(np.uint16).astype(np.uint32) << 16).view(np.float32)
-    bits = np.unpackbits(packed[:, 4:], 1, bitorder="little")
-    fields, ones = bits[:, : k * (2 + low)].reshape(len(x), k, -1), bits[:, k * (2 + low) :]
-    row, at = np.nonzero(ones)
-    j = np.arange(row.size) - np.searchsorted(row, row)
-    codes = fields[row, j] @ (1 << np.arange(2 + low))
-    terms = weight * levels[row, codes >> 1 & 1]
-    x[row, (at - j) << low | codes >> 2] += np.where(codes & 1, -terms, terms)
-
-
-@cache
-def _library() -> ctypes.CDLL | None:
-    return library()

@@ -266,7 +266,7 @@ def test_compiled_loops_give_the_bits_of_numpy(
     values[:, :200] = random.choice([0.0, -0.0, 1e-44, 1.0], (len(values), 200))
     values[:, 200] = -np.inf
     now, sent, *received = values
-    assert mixing.fit(*values), "a C compiler has built Horovod"
+    assert mixing.fit(*values)
     results = []
     for _ in ("compiled", "NumPy"):
         fresh, late, change = now.copy(), now.copy(), received[0].copy()
@@ -277,7 +277,7 @@ def test_compiled_loops_give_the_bits_of_numpy(
         of_rounded = now.copy()
         combine(of_rounded, rounded_sent, rounded, weights, out=of_rounded)
         results.append([found.tobytes() for found in (fresh, late, change, of_rounded)])
-        monkeypatch.setattr(mixing, "_library", lambda: None)
+        monkeypatch.setattr(mixing, "FEWEST", 1 << 30)  # NumPy takes all shorter arrays.
     assert results[0] == results[1]
 
 

@@ -18,23 +18,28 @@ ROWS, WIDTH, CLUSTER = 3000, 16, Cluster(((0, 1), (2,), (3,), (4,)))
 LAYOUT = Layout.blocks([Field("table", "float32", ROWS * WIDTH, 4)])
 
 
+def compacted_by_numpy(message, records):
+    number, head, body = records
+    heads, bodies, rest = np.split(message, np.cumsum([number * len(head), number * len(body)]))
+    rows = np.hstack([heads.reshape(number, len(head)), bodies.reshape(number, len(body))])
+    is_filled = (rows != np.frombuffer(head + body, np.uint8)).any(axis=1)
+    return np.hstack([np.packbits(is_filled, bitorder="little"), rest, rows[is_filled].ravel()])
+
+
 @pytest.mark.parametrize("name", ["scaled2", "scaled4", "scaled7", "normalized4", "five_levels"])
 @pytest.mark.parametrize("filled", [0, 0.1, 1])
-def test_both_loops_restore_the_message(name, filled, monkeypatch):
+def test_a_compact_message_has_the_filled_records_and_restores_all(name, filled):
     codec, random = CODECS[name], np.random.default_rng(0)
     x = random.normal(size=(101, 16)) * (random.random((101, 1)) < filled)
     x[3, 0], x[50, 2] = 1e-34, np.nan  # The first has the scale of an empty block.
-    message, records, forms = np.empty(codec.nbytes(x.size), np.uint8), codec.records(x.size), []
+    message, records = np.empty(codec.nbytes(x.size), np.uint8), codec.records(x.size)
     codec.encode(x.ravel(), message, Side(7))
-    assert empty_blocks._library() is not None
-    for _ in range(2):
-        forms.append(compact := empty_blocks.compacted(message, records))
-        padded, restored = np.append(compact, np.uint8(9)), np.ones_like(message)
-        assert empty_blocks.compact_size(padded, restored, records) == compact.size
-        empty_blocks.expand(padded, restored, records)
-        np.testing.assert_array_equal(restored, message)
-        monkeypatch.setattr(empty_blocks, "_library", lambda: None)
-    np.testing.assert_array_equal(*forms)
+    compact = empty_blocks.compacted(message, records)
+    np.testing.assert_array_equal(compact, compacted_by_numpy(message, records))
+    padded, restored = np.append(compact, np.uint8(9)), np.ones_like(message)
+    assert empty_blocks.compact_size(padded, restored, records) == compact.size
+    empty_blocks.expand(padded, restored, records)
+    np.testing.assert_array_equal(restored, message)
     assert compact.size < (0.15 + 3 * filled) * message.size
 
 

@@ -14,7 +14,7 @@ from rows import ROWS
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import FieldMemory
 from gossip_hvd.buffer.mixing import dtype_of, mean, scattered
-from gossip_hvd.compression import five_levels, normalized, scaled
+from gossip_hvd.compression import normalized
 from gossip_hvd.compression.codec import CODECS, Side
 from gossip_hvd.compression.five_levels import FiveLevels
 from gossip_hvd.engine.saving.state import checked, plain_state, set_state
@@ -108,8 +108,7 @@ def test_the_fused_loops_have_the_bits_of_numpy(name, nodes, monkeypatch):
     memory.read(*whole, decoded := np.empty(layout.nbytes, np.uint8))
     updates = [learnt(found, period) for period in (1, 3)]
 
-    for module in (normalized, scaled, five_levels):
-        monkeypatch.setattr(module, "_library", lambda: None)
+    monkeypatch.setattr(type(codec.inner), "loops", None)  # as for the blocks of float64
     with np.errstate(invalid="ignore"):
         mean([rows[0], *(codec.decode(one, side) for one in received)], rows[0])
     codec.encode(rows[0], expected, side)

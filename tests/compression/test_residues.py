@@ -113,29 +113,6 @@ def test_a_large_value_between_zeros_stays_finite(width: Modulo) -> None:
 
 
 @widths
-@pytest.mark.parametrize("size", [8, ROW, ROW + 8, 40 * ROW + 24])
-def test_compiled_loops_give_the_bits_of_numpy(
-    width: Modulo, size: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    assert modulo._compiled() is not None, (
-        "there is no compiled library, although a C compiler has built Horovod"
-    )
-    random = np.random.default_rng(size)
-    x = random.standard_normal(size).astype(np.float32)
-    y = x + random.uniform(-3e-3, 3e-3, size).astype(np.float32)
-    distances = random.choice([1e-3, 1e-2, 0, np.inf], rows_of(size)).astype(np.float32)
-    results = []
-    for _ in range(2):
-        message, sent = written(width, x, distances, 0.375)
-        _, near = written(width, y, distances, 0.375)
-        out = np.empty(size, np.float32)
-        found = read(width, message, near, 0.375, out)
-        results.append([part.tobytes() for part in (message, sent, found, out)])
-        monkeypatch.setattr(modulo, "_compiled", lambda: None)
-    assert results[0] == results[1]
-
-
-@widths
 @pytest.mark.parametrize("threads", [1, 3])
 @pytest.mark.parametrize("renews", [False, True])
 def test_one_loop_decodes_and_mixes_as_separate_ones_do(width, threads, renews, monkeypatch):
@@ -173,7 +150,7 @@ def test_half_of_a_value_that_is_rounded_for_mixing_fits_16_bits(dtype, monkeypa
     assert rounded[:4].tobytes() == x[:4].tobytes()
     assert np.array_equal((rounded[4:] / 2).astype(dtype_of(dtype)).astype("f4"), rounded[4:] / 2)
     np.testing.assert_allclose(rounded, x, rtol=0.012, atol=1e-4)
-    monkeypatch.setattr(half_precision, "_library", lambda: None)
+    monkeypatch.setattr(half_precision.mixing, "FEWEST", x.size + 1)  # NumPy takes short arrays.
     assert half_precision.rounded_for_mixing(*given).tobytes() == rounded.tobytes()
 
 

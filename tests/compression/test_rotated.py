@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 import pytest
 import reference_rounded
@@ -11,8 +9,6 @@ from rows import SIZES, SLOTS, cluster_of
 
 from gossip_hvd.buffer.layout import Chunk, Field, Layout
 from gossip_hvd.buffer.mixing import dtype_of
-from gossip_hvd.compression import rotated
-from gossip_hvd.compression.codec import Side
 from gossip_hvd.compression.rotated import RotatedBlocks
 from gossip_hvd.compression.scaled import Scaled
 from gossip_hvd.methods import RotatedAllReduce
@@ -29,7 +25,7 @@ def one_message(bits: int, layout: Layout) -> RotatedBlocks:
 
 
 @pytest.mark.parametrize("bits", range(2, 9))
-def test_both_loops_write_what_the_rule_says(bits: int, monkeypatch: Any) -> None:
+def test_the_loops_write_what_the_rule_says(bits: int) -> None:
     layout, key = layout_of(1000, 0, 5, 1280), 2**32 - 100
     form, pieces = one_message(bits, layout), ((0, 1000), (1008, 1013), (1024, 2304))
     size = 10 ** np.linspace(-28, 37.3, 2304)
@@ -42,15 +38,7 @@ def test_both_loops_write_what_the_rule_says(bits: int, monkeypatch: Any) -> Non
     for start, value in ((256, np.nan), (640, -np.inf), (1408, 1e300)):
         block = slice(start, start + 128)
         x[start + 1], known[block] = value, np.where(x[block], np.nan, 0)
-    messages, found = np.zeros((2, form.nbytes(x.size)), np.uint8), []
-    assert rotated._library() is not None
-    for message in messages:
-        form.encode(x, message, Side(key))
-        found.append(form.decode(message, Side()))
-        monkeypatch.setattr(rotated, "_library", lambda: None)
-    np.testing.assert_array_equal(*messages)
-    np.testing.assert_array_equal(*found)
-    np.testing.assert_allclose(found[0] / size, known / size, atol=0.005)
+    np.testing.assert_allclose(form.quantized(x, key) / size, known / size, atol=0.005)
 
 
 def test_two_bits_have_a_smaller_error_than_three_without_rotation() -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 import pytest
 from reference_rounded import rounded
@@ -12,7 +10,6 @@ from rows import SIZES, SLOTS, cluster_of
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import FieldMemory
 from gossip_hvd.buffer.mixing import dtype_of, mean, scattered
-from gossip_hvd.compression import scaled
 from gossip_hvd.compression.codec import Side, key_of
 from gossip_hvd.compression.scaled import Scaled
 from gossip_hvd.methods import RoundedAllReduce
@@ -22,7 +19,7 @@ from gossip_hvd.simulate import Simulation, VectorSimulation
 
 @pytest.mark.parametrize("bits", range(2, 9))
 @pytest.mark.parametrize("itemsize", [4, 8])
-def test_both_loops_write_what_the_rule_says(bits: int, itemsize: int, monkeypatch: Any) -> None:
+def test_the_loops_write_what_the_rule_says(bits: int, itemsize: int) -> None:
     form, key = Scaled(bits, itemsize), 2**32 - 100
     x = np.random.default_rng(bits).normal(size=1072) * 10 ** np.linspace(-46, 37, 1072)
     x[512:528] = np.resize([1, -1], 16) * (2 ** (bits - 1) - 1)
@@ -30,19 +27,13 @@ def test_both_loops_write_what_the_rule_says(bits: int, itemsize: int, monkeypat
     for place, value in ((320, np.nan), (640, -np.inf), (960, 1e300)):
         x[place + 1], known[place : place + form.block] = value, np.nan
         x[place] = known[place] = 0  # as padding is
-    messages = np.zeros((2, form.nbytes(x.size)), np.uint8)
-    assert scaled._library() is not None
-    for message in messages:
-        form.encode(x, message, Side(key))
-        np.testing.assert_array_equal(form.decode(message, Side()), known)
-        np.testing.assert_array_equal(form.quantized(x[48:], key, 48 * itemsize), known[48:])
-        monkeypatch.setattr(scaled, "_library", lambda: None)
-    np.testing.assert_array_equal(*messages)
+    np.testing.assert_array_equal(form.quantized(x, key), known)
+    np.testing.assert_array_equal(form.quantized(x[48:], key, 48 * itemsize), known[48:])
 
 
 @pytest.mark.parametrize("bits", range(2, 9))
 @pytest.mark.parametrize("nodes", [1, 2, 3])
-def test_the_fused_loops_have_the_bits_of_numpy(bits: int, nodes: int, monkeypatch: Any) -> None:
+def test_the_fused_loops_have_the_bits_of_separate_ones(bits: int, nodes: int) -> None:
     """Tensors end inside blocks, and some blocks are not finite."""
     sizes, codec, side = (5, 1500, 0, 128, 259), Scaled(bits), Side(2**32 - 700, 640)
     layout = Layout.blocks([Field(f"p{i}", "float32", size, 4) for i, size in enumerate(sizes)])
@@ -63,7 +54,6 @@ def test_the_fused_loops_have_the_bits_of_numpy(bits: int, nodes: int, monkeypat
     codec.decode_into(found, tensors, side)
     memory.read(*whole, decoded := np.empty(layout.nbytes, np.uint8))
 
-    monkeypatch.setattr(scaled, "_library", lambda: None)
     with np.errstate(invalid="ignore"):
         mean([rows[0], *(codec.decode(one, Side()) for one in received)], rows[0])
     codec.encode(rows[0], expected, side)

@@ -20,10 +20,9 @@ def unaligned(values):
 @pytest.mark.parametrize("is_in_weights", [False, True])
 @pytest.mark.parametrize("factors", [StepFactors(1.0, 8.1), StepFactors(0.63, 1.9), StepFactors()])
 def test_the_compiled_loops_give_the_bits_of_numpy(factors, is_in_weights, monkeypatch):
-    assert lead._library() is not None
     found = []
-    for library in (lead._library(), None):
-        monkeypatch.setattr(lead, "_library", lambda library=library: library)
+    for run in (lead._run_compiled, lambda *_: False):
+        monkeypatch.setattr(lead, "_run_compiled", run)
         x, a, move = np.random.default_rng(0).standard_normal((3, 1003)).astype(np.float32)
         x[:6], a[:6], move[:6] = SPECIAL, 0, 0
         slots, one, seen = {WEIGHTS: unaligned(x), "a": a}, lead.Lead(None, "a"), []

@@ -44,8 +44,9 @@ def test_the_bits_are_those_of_numpy(
     monkeypatch.setattr(modulo.Modulo, "mix", noted)
     compiled = trained(wire_dtype, stream)
     assert ("renews" if wire_dtype else "add_twice") in names
-    monkeypatch.setattr(mixing, "_library", lambda: None)
-    monkeypatch.setattr(modulo, "_compiled", lambda: None)
+    monkeypatch.setattr(mixing, "FEWEST", 1 << 30)  # NumPy takes all shorter arrays.
+    monkeypatch.setattr(mixing, "scattered", lambda *_: None)
+    monkeypatch.setattr(modulo.Modulo, "can_mix", False)
     assert compiled == trained(wire_dtype, stream)
 
 

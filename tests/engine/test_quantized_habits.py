@@ -199,21 +199,17 @@ def test_a_round_of_buckets_is_saved_in_flight(is_old):
 
 
 @pytest.mark.parametrize("name", modulo.WIDTHS)
-def test_uneven_rows_keep_zeros_and_have_the_bits_of_numpy(name, monkeypatch):
+def test_uneven_rows_are_read_exactly_and_keep_zeros(name):
     codec, rows, random = modulo.WIDTHS[name], Rows(16, 16, 1040, 8, 512), np.random.default_rng(0)
     x = (random.normal(size=rows.size) * (random.random(rows.size) < 0.5)).astype("f4")
-    known, results = np.full(rows.count, 0.05, "f4"), []
-    for _ in range(2):
-        for key in 0, 77, 128, 255:
-            message, own = np.zeros(codec.nbytes(x.size, rows), "u1"), np.empty_like(x)
-            codec.encode(x, message, Side(key, 0, own, known, rows=rows))
-            found, near = np.empty_like(known), x + np.float32(0.04)
-            read = codec.decode(message, Side(key, 0, near, found, rows=rows))
-            assert read.tobytes() == own.tobytes()
-            assert not read[x == 0].any()
-            results.append((message.tobytes(), own.tobytes(), found.tobytes()))
-        monkeypatch.setattr(modulo, "_compiled", lambda: None)
-    assert results[:4] == results[4:]
+    known = np.full(rows.count, 0.05, "f4")
+    for key in 0, 77, 128, 255:
+        message, own = np.zeros(codec.nbytes(x.size, rows), "u1"), np.empty_like(x)
+        codec.encode(x, message, Side(key, 0, own, known, rows=rows))
+        found, near = np.empty_like(known), x + np.float32(0.04)
+        read = codec.decode(message, Side(key, 0, near, found, rows=rows))
+        assert read.tobytes() == own.tobytes()
+        assert not read[x == 0].any()
 
 
 def findings(edit, *, steps_first=False, steps=40, eager=True):

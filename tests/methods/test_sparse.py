@@ -462,7 +462,7 @@ def test_the_compiled_loops_give_the_bits_of_numpy(monkeypatch, mean_share) -> N
 
     assert mixing.fit(np.zeros(999, np.float32))
     compiled = message_and_merged()
-    monkeypatch.setattr(mixing, "_library", lambda: None)
+    monkeypatch.setattr(mixing, "FEWEST", 1 << 30)  # NumPy takes all shorter arrays.
     assert compiled == message_and_merged()
 
 

@@ -17,7 +17,7 @@ From ``remove`` to ``add``, and from ``begin_merge`` to ``end_merge``, the array
 from __future__ import annotations
 
 import ctypes
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -131,15 +131,9 @@ def _difference(x: Any, y: Any) -> Any:
 
 def _run_compiled(loop: str, x: Any, a: Any, *factors: float) -> bool:
     """Run a loop of ``lead.c``; returns False if it cannot take these values."""
-    fits = isinstance(x, np.ndarray) and x.dtype == np.float32
-    if not fits or (library := _library()) is None:
+    if not (isinstance(x, np.ndarray) and x.dtype == np.float32):
         return False
     addresses = (ctypes.c_void_p(one.ctypes.data) for one in (x, a))
-    function = getattr(library, f"gossip_lead_{loop}")
+    function = getattr(library(), f"gossip_lead_{loop}")
     function(ctypes.c_long(x.size), *addresses, *map(ctypes.c_float, factors))
     return True
-
-
-@cache
-def _library() -> ctypes.CDLL | None:
-    return library()

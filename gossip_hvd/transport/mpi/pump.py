@@ -52,7 +52,7 @@ def _loop(call: Callable[[], object], idle: float, longest: float) -> float:
 
 @functools.cache
 def _compiled(mpi: Any) -> Callable[[float, float], float] | None:
-    """The same loop in ``pump.c``; None if MPI's C function cannot be found."""
+    """The same loop in ``pump.c``; None if mpi4py's library does not lead to ``MPI_Iprobe``."""
     probe = getattr(ctypes.CDLL(mpi.__file__), "MPI_Iprobe", None)
     if probe is None:
         return None

@@ -83,7 +83,7 @@ def test_other_dtypes_use_the_optimizers_code():
     assert not predict_steps(Adam, {}, dtype=torch.float64)
 
 
-def test_without_a_compiler_the_optimizers_code_is_used(monkeypatch):
+def test_without_fused_multiply_add_the_optimizers_code_is_used(monkeypatch):
     monkeypatch.setattr(predicted_step, "_library", lambda: None)
     assert not predict_steps(SGD, {"momentum": 0.9})
 
