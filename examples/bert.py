@@ -76,8 +76,8 @@ def options() -> argparse.Namespace:
 def own_tokens(text: Path, small: bool) -> torch.Tensor:
     """Return the tokens of this rank's stretch of the file."""
     pieces = corpus.pieces(text, hvd.rank(), hvd.size())
-    if small:  # It learns bytes, so any encoding of single bytes will do.
-        data = b"".join(piece.data for piece in pieces).replace(b"\r\n", b"\n")
+    if small:  # It learns bytes.
+        data = "".join(piece.text() for piece in pieces).encode()
         return torch.from_numpy(np.frombuffer(data, np.uint8).astype(np.int16)) + MASK + 1
     tokenizer = AutoTokenizer.from_pretrained("google-bert/bert-base-uncased")  # also BERT-Large's
     count = corpus.count_pieces(text, hvd.size())

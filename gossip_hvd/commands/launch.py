@@ -38,7 +38,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=home_path,
         metavar="FILE",
         help="a host a line, such as: a slots=4. The formats of Open MPI, Horovod, MPICH, LSF, "
-        "Grid Engine, PBS and Slurm are read, in UTF-8 or UTF-16, with # comments",
+        "Grid Engine, PBS and Slurm are read, in UTF-8, with # comments",
     )
     add = parser.add_argument
     add("--sites", help="hosts that form one node, such as 'a1,a2;b1'; --hosts may be left out")

@@ -12,7 +12,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from gossip_hvd import messages
-from gossip_hvd.serialization.json_values import as_text_file, parsed
+from gossip_hvd.errors import GossipError
+from gossip_hvd.serialization.json_values import parsed
 
 FILES = "members*.jsonl"
 """The file of each rank has its number in place of the star."""
@@ -69,11 +70,17 @@ def write_change(folder: Path, rank: int, change: Change) -> None:
 
 
 def read_changes(folder: Path) -> tuple[Change, ...]:
-    """All changes in their order; damaged lines are left out, since a writer may be killed."""
+    """All changes in their order; damaged lines are left out, since a writer may be killed.
+
+    Raises:
+        GossipError: if a file is not text.
+    """
     found: dict[int, Change] = {}
     for path in sorted(folder.glob(FILES)):
-        with as_text_file(path.open("rb"), errors="replace") as file:
-            lines = file.readlines()
+        try:
+            lines = path.read_text(encoding="utf-8-sig").split("\n")
+        except UnicodeError:
+            raise GossipError(f"{path}: not text in UTF-8.") from None
         for line in lines:
             with suppress(ValueError, TypeError, KeyError, OverflowError):
                 change = _change_of(line)

@@ -103,7 +103,7 @@ def paths_in(folder: Path) -> list[Path]:
 def _begins_as_record(path: Path) -> bool:
     if not path.is_file() or not os.access(path, os.R_OK):
         return False
-    with json_values.as_text_file(path.open("rb"), errors="replace") as file:
+    with path.open(encoding="utf-8-sig", errors="replace") as file:
         return FORMAT in file.read(64)
 
 
@@ -164,7 +164,7 @@ def _content(path: Path) -> str:
     try:
         # Not a pipe or a device, on which a read might block.
         descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK)
-        with open(descriptor, "rb") as file:
+        with open(descriptor, encoding="utf-8-sig") as file:
             found = os.fstat(descriptor)
             if not stat.S_ISREG(found.st_mode):
                 raise RecordError(f"{path}: not a file.")
@@ -172,12 +172,11 @@ def _content(path: Path) -> str:
                 raise RecordError(
                     f"{path}: {found.st_size} bytes; at most {LARGEST_FILE} expected."
                 )
-            with json_values.as_text_file(file) as decoded:
-                return decoded.read(LARGEST_FILE)
+            return file.read(LARGEST_FILE)
     except OSError as error:
         raise RecordError(f"{path}: {error.strerror}.") from None
     except UnicodeError:
-        raise RecordError(f"{path}: not text.") from None
+        raise RecordError(f"{path}: not text in UTF-8.") from None
 
 
 def _parsed(path: Path, number: int, line: str) -> Any:

@@ -26,7 +26,7 @@ from typing import Any, TextIO
 
 from gossip_hvd import messages
 from gossip_hvd.errors import GossipError
-from gossip_hvd.serialization.json_values import as_json, as_text_file, entries, parsed, whole
+from gossip_hvd.serialization.json_values import as_json, entries, parsed, whole
 
 FORMAT, VERSION = "gossip_hvd.run", 1
 
@@ -98,7 +98,7 @@ def read_lines(path: Path) -> Iterator[tuple[int, dict[str, Any]]]:
         RunError: if this is not such a file; names the line.
     """
     try:
-        with as_text_file(path.open("rb")) as file:
+        with path.open(encoding="utf-8-sig") as file:
             lines = ((number, line) for number, line in enumerate(file, 1) if line.strip())
             for place, (number, line) in enumerate(lines):
                 try:
@@ -110,7 +110,9 @@ def read_lines(path: Path) -> Iterator[tuple[int, dict[str, Any]]]:
                 if place == 0:
                     _require_version(path, facts)
                 yield number, facts
-    except (OSError, UnicodeError) as error:
+    except UnicodeError:
+        raise RunError(f"{path}: not text in UTF-8.") from None
+    except OSError as error:
         raise RunError(f"{path}: {error}.") from None
 
 

@@ -1,4 +1,4 @@
-"""Writes values as JSON, decodes text files, and checks the types of values that were read.
+"""Writes values as JSON, and checks the types of values that were read.
 
 Every function that checks returns the value, or raises ``ValueError`` that says what was found and
 what was expected. The caller adds where: the file, the line or the rank that sent it.
@@ -6,7 +6,6 @@ what was expected. The caller adds where: the file, the line or the rank that se
 
 from __future__ import annotations
 
-import io
 import json
 import math
 from collections.abc import Sequence
@@ -32,14 +31,6 @@ def _with_null(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [_with_null(part) for part in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value
-
-
-def as_text_file(file: io.BufferedReader, errors: str = "strict") -> io.TextIOWrapper:
-    """An open file as text, however an editor or PowerShell has saved it.
-
-    It may be UTF-8, UTF-16 or UTF-32, with or without a byte order mark, with any line ends.
-    """
-    return io.TextIOWrapper(file, json.detect_encoding(file.peek(4)[:4]), errors)
 
 
 def parsed(text: str | bytes) -> Any:

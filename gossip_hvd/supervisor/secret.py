@@ -133,13 +133,12 @@ def _make(command: str) -> Secret:
 
 def _read(path: Path) -> Secret:
     try:
-        with path.open("rb") as file:
-            data = file.read(LONGEST_FILE)
-        text = data.decode("utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig")
+        with path.open(encoding="utf-8-sig") as file:
+            text = file.read(LONGEST_FILE).strip()
     except (OSError, UnicodeError) as error:
-        why = getattr(error, "strerror", None) or "it is no text file"
+        why = getattr(error, "strerror", None) or "it is not text in UTF-8"
         raise ConfigError(f"the secret cannot be read from {path}: {why}.") from None
-    if len(text := _bare(text)) < SHORTEST_SECRET or "\n" in text or "\0" in text:
+    if len(text) < SHORTEST_SECRET or "\n" in text or "\0" in text:
         raise ConfigError(
             f"{path} holds no secret: expected one line of at least {SHORTEST_SECRET} characters, "
             "as from `gossip_hvd secret`."
@@ -153,18 +152,12 @@ def _ask(*, may_be_first: bool) -> str:
     prompt += ", or press Enter if this is the first machine: " if may_be_first else ": "
     while True:
         try:
-            text = _bare(getpass.getpass(prompt))
+            text = getpass.getpass(prompt).strip()
         except EOFError:
             raise ConfigError("no secret was given.") from None
         if len(text) >= SHORTEST_SECRET or (may_be_first and not text):
             return text
         messages.show(f"a secret has at least {SHORTEST_SECRET} characters. Try again.")
-
-
-def _bare(text: str) -> str:
-    """Return a secret without the blanks, quotes and variable name that were copied with it."""
-    text = re.sub(rf"^(export\s+)?{PREFIX}SECRET=", "", text.strip())
-    return text[1:-1] if text[:1] + text[-1:] in ('""', "''") else text
 
 
 def _accepts_calls(address: Address) -> bool:

@@ -14,7 +14,7 @@ from gossip_hvd.analysis.costs.measured import Measured
 from gossip_hvd.analysis.report import trace
 from gossip_hvd.analysis.report.run import read_run
 from gossip_hvd.costs import Speeds
-from gossip_hvd.errors import ConfigError
+from gossip_hvd.errors import ConfigError, GossipError
 from gossip_hvd.failures import memberships
 from gossip_hvd.failures.events import Event
 from gossip_hvd.failures.record import Record, paths_in, read_record, write_record
@@ -109,7 +109,7 @@ def test_a_remark_is_no_host_and_a_file_needs_one(hostfile):
         hostfile("# nobody\n")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize(("newline", "end"), [("\n", ""), ("\r\n", "\n"), ("\n", "\n\n \n")])
 def test_every_text_file_is_read_however_it_was_saved(tmp_path, encoding, newline, end):
     def saved(path, text=None):
@@ -142,6 +142,22 @@ def test_every_text_file_is_read_however_it_was_saved(tmp_path, encoding, newlin
     assert Measured.read(path) == measured
 
     assert list(trace._events(saved(tmp_path / "timeline", '[\n{"ph": "B"},'))) == [{"ph": "B"}]
+
+
+@pytest.mark.parametrize(
+    ("name", "read"),
+    [
+        ("hosts", read_hostfile),
+        ("bench.json", Measured.read),
+        ("record00000.jsonl", read_record),
+        ("rank00000.jsonl", lambda path: read_run(path.parent)),
+        ("members00000.jsonl", lambda path: memberships.read_changes(path.parent)),
+    ],
+)
+def test_a_file_that_is_not_in_utf_8_is_named(tmp_path, name, read):
+    (tmp_path / name).write_text("{}\n", encoding="utf-16")
+    with pytest.raises(GossipError, match=f"{name}: .*text in UTF-8"):
+        read(tmp_path / name)
 
 
 THIRDS = np.full((3, 3), 1 / 3)

@@ -120,18 +120,12 @@ def test_a_launcher_belongs_after_run(capsys, monkeypatch):
     assert "with the launcher after it" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    "content",
-    [
-        f"{SECRET}\r\n".encode(),
-        f"export GOSSIP_HVD_SECRET='{SECRET}'\n".encode(),
-        SECRET.encode("utf-8-sig"),
-        SECRET.encode("utf-16"),
-    ],
-)
-def test_a_secret_is_read_as_people_save_it(content, tmp_path):
-    (file := tmp_path / "secret").write_bytes(content)
+def test_a_secret_is_read_as_windows_saves_it_and_another_encoding_is_named(tmp_path):
+    (file := tmp_path / "secret").write_text(f"{SECRET}\r\n", encoding="utf-8-sig")
     assert secret.find_secret(file, "").text == SECRET
+    file.write_text(SECRET, encoding="utf-16")
+    with pytest.raises(ConfigError, match=f"{file}: it is not text in UTF-8"):
+        secret.find_secret(file, "")
 
 
 def test_a_further_machine_without_a_terminal_is_told_how_to_give_the_secret(tmp_path, monkeypatch):

@@ -46,9 +46,8 @@ class Measured:
             ConfigError: if the file cannot be read, or is not one of ``bench --json``.
         """
         try:
-            cluster = json_values.entries(
-                json_values.entries(json_values.parsed(path.read_bytes()))["cluster"]
-            )
+            report = json_values.parsed(path.read_text(encoding="utf-8-sig"))
+            cluster = json_values.entries(json_values.entries(report)["cluster"])
             nodes, speeds = json_values.whole(cluster["nodes"], 1, NODES), cluster["speeds"]
             sites = tuple(
                 json_values.whole(n, 1, NODES) for n in json_values.items(cluster.get("sites", []))
@@ -59,6 +58,8 @@ class Measured:
             return cls(
                 nodes, json_values.whole(cluster["ranks"], 1, RANKS), _speeds(speeds, site), sites
             )
+        except UnicodeError:
+            raise ConfigError(f"{path}: not text in UTF-8: {_EXPECTED}") from None
         except KeyError as error:
             raise ConfigError(f"{path}: there is no {error}: {_EXPECTED}") from None
         except (OSError, ValueError) as error:

@@ -20,7 +20,7 @@ from gossip_hvd.analysis.report.pairs import Sent, messages
 from gossip_hvd.analysis.report.run import RankRun, Run
 from gossip_hvd.observe.account import NODE
 from gossip_hvd.observe.lines import RunError
-from gossip_hvd.serialization.json_values import as_text_file, entries, finite
+from gossip_hvd.serialization.json_values import entries, finite
 
 Event = dict[str, Any]
 
@@ -173,8 +173,7 @@ def _horovod(run: Run, path: Path, since: float) -> Iterator[Event]:
 
 def _events(path: Path) -> Iterator[Any]:
     """What Horovod has written; the file of a killed job ends in the middle of an event."""
-    with as_text_file(path.open("rb")) as file:
-        text, read = file.read().lstrip(), json.JSONDecoder().raw_decode
+    text, read = path.read_text(encoding="utf-8-sig").lstrip(), json.JSONDecoder().raw_decode
     if text and not text.startswith("["):
         raise ValueError("no list of events")
     place = text.find("{")

@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.serialization.json_values import as_text_file
 from gossip_hvd.transport.mpi.implementations import MPIRUN as MPIRUN
 from gossip_hvd.transport.mpi.implementations import OF_AN_ALLOCATION, local_mpirun
 
@@ -172,10 +171,13 @@ def read_hostfile(path: Path, options: Sequence[str] = ()) -> list[Host]:
         options: of ssh.
 
     Raises:
-        ConfigError: names the line that cannot be read.
+        ConfigError: names the file or the line that cannot be read.
     """
-    with as_text_file(path.open("rb"), errors="replace") as file:
-        text = file.read(LARGEST + 1)
+    try:
+        with path.open(encoding="utf-8-sig") as file:
+            text = file.read(LARGEST + 1)
+    except UnicodeError:
+        raise ConfigError(f"launch: {path}: expected a text in UTF-8.") from None
     if len(text) > LARGEST:
         raise ConfigError(f"launch: {path}: a host file has at most {LARGEST} characters.")
     stripped = (re.sub(r"#.*|//.*", "", line).strip() for line in text.split("\n"))
