@@ -135,7 +135,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--spread", type=amount(), help="quadratic: distance of the nodes' optima (default 0.1)")
     add("--model", choices=(*HIDDEN, "cnn"), help="fashion: which network (default mlp)")
     add(
-        "--data", type=home_path, metavar="DIR", help="fashion, text: take the files of this folder"
+        "--data",
+        type=home_path,
+        metavar="DIR",
+        help="fashion, text: take the files of this folder; by default those of Debian's package "
+        "dataset-fashion-mnist, or Python's library",
     )
     add("--optimizer", choices=sorted(OPTIMIZERS), help="default: what suits the problem")
     add(

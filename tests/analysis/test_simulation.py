@@ -111,13 +111,11 @@ def test_fashion_mnist_is_read_from_a_folder(tmp_path: Path) -> None:
     assert small.inputs[1, 0, 1] == pytest.approx(samples.inputs[1, :2, 2:4].mean())
 
 
-def test_without_debians_package_manager_an_error_says_what_to_do(
+def test_without_debians_package_an_error_says_what_to_do(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fashion, "INSTALLED", tmp_path / "nothing")
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(ConfigError, match=r"apt-get.*name a folder"):
+    with pytest.raises(ConfigError, match="package dataset-fashion-mnist, or give the folder"):
         fashion.fashion_samples()
 
 

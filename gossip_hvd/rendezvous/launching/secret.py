@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 from contextlib import suppress
+from pathlib import Path
 from tempfile import NamedTemporaryFile
 
-from gossip_hvd.buffer.compiled import cache_folder
 from gossip_hvd.settings import SHORTEST_SECRET
 from gossip_hvd.transport.sockets.secret import new_secret
 
@@ -18,7 +18,10 @@ def launch_secret() -> str:
     line. Without such a file, the secret is that of this launch alone.
     """
     with suppress(OSError, RuntimeError, UnicodeError):
-        path = cache_folder() / "launch-secret"
+        cache = Path(os.environ.get("XDG_CACHE_HOME", ""))  # Its standard ignores a relative one.
+        path = (
+            cache if cache.is_absolute() else Path.home() / ".cache"
+        ) / "gossip_hvd/launch-secret"
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with NamedTemporaryFile("w", dir=path.parent) as draft, suppress(FileExistsError):
             print(new_secret(), file=draft, flush=True)

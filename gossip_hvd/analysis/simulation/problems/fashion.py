@@ -8,9 +8,6 @@ algorithms", 2017 (arXiv 1708.07747). Debian and Ubuntu have it as the package
 from __future__ import annotations
 
 import gzip
-import shutil
-import subprocess
-import tempfile
 from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
@@ -18,11 +15,9 @@ from pathlib import Path
 import numpy as np
 
 from gossip_hvd.analysis.simulation.problems.samples import Samples
-from gossip_hvd.buffer.compiled import cache_folder
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.errors import ConfigError
 
-PACKAGE = "dataset-fashion-mnist"
 FILES = (
     "train-images-idx3-ubyte",
     "train-labels-idx1-ubyte",
@@ -41,12 +36,12 @@ def fashion_samples(folder: Path | None = None) -> Samples:
 
     Args:
         folder: the folder of the four files. By default the files of the installed Debian package
-            are used. If it is not installed, it is downloaded once to the user's cache folder.
+            are used.
 
     Raises:
         ConfigError: if a file is missing or damaged.
     """
-    found = _folder() if folder is None else folder
+    found = folder or INSTALLED
     pictures, labels, tests, test_labels = (_array(found / f"{name}.gz") for name in FILES)
     return Samples(_scaled(pictures), labels.astype(int), _scaled(tests), test_labels.astype(int))
 
@@ -86,39 +81,6 @@ def _array(path: Path) -> Array:
     except (OSError, EOFError, IndexError, ValueError) as error:
         names = ", ".join(f"{name}.gz" for name in FILES)
         raise ConfigError(
-            f"Fashion-MNIST: {path}: {error}. Give the folder that contains {names}."
+            f"Fashion-MNIST: {path}: {error}. Install the Debian package dataset-fashion-mnist, "
+            f"or give the folder that contains {names}."
         ) from None
-
-
-def _folder() -> Path:
-    """The data folder of the installed package, or the one in the user's cache."""
-    if INSTALLED.is_dir():
-        return INSTALLED
-    cached = cache_folder() / PACKAGE
-    if not cached.is_dir():
-        _fetch(cached)
-    return cached
-
-
-def _fetch(target: Path) -> None:
-    """Download the Debian package and unpack its data, without installing it."""
-    target.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=target.parent) as folder:
-        try:
-            _run(folder, "apt-get", "download", PACKAGE)
-            (package,) = Path(folder).glob("*.deb")
-            _run(folder, "dpkg-deb", "--extract", package.name, "unpacked")
-        except (OSError, ValueError, subprocess.CalledProcessError) as error:
-            reason = getattr(error, "stderr", None) or error
-            raise ConfigError(
-                f"Fashion-MNIST: the Debian package {PACKAGE} cannot be downloaded: {reason}. "
-                "Install it, or name a folder with the data."
-            ) from None
-        # A rename has no incomplete state, also if two processes download at the same time.
-        data = Path(folder, "unpacked", *INSTALLED.parts[1:])
-        if not target.is_dir():
-            shutil.move(data, target)
-
-
-def _run(folder: str, *command: str) -> None:
-    subprocess.run(command, cwd=folder, check=True, capture_output=True, text=True)
