@@ -38,12 +38,11 @@ from gossip_hvd.settings import PREFIX, VARIABLES, compared, given, refuse_unkno
         ("STALL_TIMEOUT", ["600", "600s", "10m", "10 min", "6e2"], 600.0),
         ("STALL_TIMEOUT", ["Never", "inf", "off"], math.inf),
         ("NODES", ["a:1, [::1]:2"], (("a", 1), ("::1", 2))),
-        ("MEET", ["http://a:7", "TCP://a:7", "https://a:7/", "root@a:7", "a\uff1a7"], (("a", 7),)),
-        ("MEET", ["a: 7", "a : 7", "a:7,", "a:7/tcp", "ssh://me@a:7"], (("a", 7),)),
+        ("MEET", ["Node-A:7", "Node-A:7,"], (("Node-A", 7),)),
         ("MEET", ["a:1 b_c.d.:2", "a:1;b_c.d.:2", "a:1,\nb_c.d.:2"], (("a", 1), ("b_c.d.", 2))),
-        ("MEET", ["[fe80::1%eth0]:7", "fe80::1%eth0:7"], (("fe80::1%eth0", 7),)),
-        ("LISTEN", ["7", ":7", "*:7", "7/tcp"], ("", 7)),
-        ("LISTEN", ["[::]:7", ":::7"], ("::", 7)),
+        ("MEET", ["[fe80::1%eth0]:7"], (("fe80::1%eth0", 7),)),
+        ("LISTEN", ["7"], ("", 7)),
+        ("LISTEN", ["[::]:7"], ("::", 7)),
         ("OBSERVE", ["~/runs", "$HOME/runs"], "/home/me/runs"),
     ],
 )
@@ -58,27 +57,28 @@ def test_spellings_of_a_variable(
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "says"),
+    ("name", "text"),
     [
-        ("LISTEN", "33001:33000", "two ports.* only the machine's own port in GOSSIP_HVD_LISTEN"),
-        ("MEET", "a.example:40001:29500", "two ports"),
-        ("MEET", "https://a.example/", "the TCP port are missing"),
-        ("MEET", "a 29500", "the TCP port are missing"),
-        ("MEET", "a:70000", "not between 1 and 65535"),
-        ("MEET", "192.168.1.300:7", "neither a host name nor an IP address"),
-        ("MEET", "fd00::7", "neither a host name nor an IP address"),
-        ("MEET", "<host>:7", "neither a host name nor an IP address"),
-        ("MEET", ":7", "neither a host name nor an IP address"),
-        ("MEET", "udp://a:7", ""),
-        ("MEET", "a:7/path", ""),
-        ("MEET", ",", ""),
-        ("ANNOUNCE", "a:1,b:2", ""),
+        ("LISTEN", "70000"),
+        ("LISTEN", "*:7"),
+        ("MEET", "a.example"),
+        ("MEET", "a.example:40001:29500"),
+        ("MEET", "a 29500"),
+        ("MEET", "a:0"),
+        ("MEET", "a:70000"),
+        ("MEET", "fd00::7"),
+        ("MEET", "<host>:7"),
+        ("MEET", ":7"),
+        ("MEET", "tcp://a:7"),
+        ("MEET", "root@a:7"),
+        ("MEET", "a:7/path"),
+        ("MEET", ","),
+        ("ANNOUNCE", "a:1,b:2"),
     ],
 )
-def test_what_cannot_be_an_address_is_refused_with_the_right_form(
-    name: str, text: str, says: str
-) -> None:
-    with pytest.raises(ConfigError, match=f"{PREFIX}{name}=.* such as .*29500.*{says}"):
+def test_what_cannot_be_an_address_is_refused_with_the_right_form(name: str, text: str) -> None:
+    form = "such as .*29500.* only a host, a colon and a port"
+    with pytest.raises(ConfigError, match=f"{PREFIX}{name}=.* {form}"):
         setting(name, environ={PREFIX + name: text})
 
 
