@@ -113,8 +113,7 @@ def seed_of_rank(seed: int, rank: int) -> int:
 
 def spare_cores(allgather: Callable[[Any], list[Any]]) -> int:
     """Return a number of workers: this rank's share of its cores, less one that trains."""
-    has_affinity = hasattr(os, "sched_getaffinity")
-    cores = os.sched_getaffinity(0) if has_affinity else {*range(os.cpu_count() or 1)}
+    cores = os.sched_getaffinity(0)
     host = socket.gethostname()
     ranks = sum(
         other == host and bool(cores & theirs) for other, theirs in allgather((host, cores))

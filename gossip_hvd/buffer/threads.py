@@ -29,7 +29,7 @@ def threads_for(values: int) -> int:
 def own_cores() -> int:
     """Return how many cores this rank may use without taking them from the host's other ranks."""
     of_host = os.cpu_count() or 1
-    allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else of_host
+    allowed = len(os.sched_getaffinity(0))
     sizes = (os.environ.get(name, "") for name in LOCAL_SIZES)
     ranks = max(1, *(int(size) if size.isdecimal() else 1 for size in sizes))
     return max(1, min(allowed, of_host // ranks))

@@ -68,10 +68,7 @@ class Draft:
         self._folder.mkdir(mode=0o700, exist_ok=True)
         with _opened(self._folder) as folder, _created(folder, self._name + DRAFT) as file:
             # A full disk is an error here, before the first tensor is written.
-            if hasattr(os, "posix_fallocate"):
-                os.posix_fallocate(file, 0, header.nbytes)
-            else:  # macOS
-                os.ftruncate(file, header.nbytes)
+            os.posix_fallocate(file, 0, header.nbytes)
             _write(file, np.frombuffer(header.data, np.uint8), 0)
             os.fsync(file)
 

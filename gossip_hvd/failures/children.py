@@ -121,8 +121,7 @@ def skip_destructors() -> None:
     Those of Horovod wait for its threads, which a child does not have.
     """
     libc = ctypes.CDLL(None)
-    if hasattr(libc, "on_exit"):  # glibc; it calls _exit with the exit code.
-        libc.on_exit(libc._exit, None)
+    libc.on_exit(libc._exit, None)  # It calls _exit with the exit code.
 
 
 os.register_at_fork(before=_before, after_in_parent=_in_parent, after_in_child=_in_child)

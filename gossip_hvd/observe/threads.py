@@ -10,7 +10,7 @@ from gossip_hvd.failures.threads import PREFIX
 
 
 def processor_seconds() -> dict[str, float]:
-    """Seconds on a processor so far, by the name of the thread; nothing on other systems."""
+    """Seconds on a processor so far, by the name of the thread."""
     found: dict[str, float] = {}
     for thread in threading.enumerate():
         if thread.name.startswith(PREFIX):

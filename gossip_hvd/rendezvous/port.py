@@ -7,7 +7,6 @@ import json
 import os
 import secrets
 import socket
-import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -197,6 +196,6 @@ def _cannot_listen(address: Address, error: OSError) -> str:
 def _listen_locally() -> socket.socket:
     """Listen for the rank that passes calls on. TMPDIR may be too long for a socket's name."""
     listener, name = socket.socket(socket.AF_UNIX), f"gossip_hvd-{secrets.token_hex(16)}"
-    listener.bind(f"\0{name}" if sys.platform == "linux" else f"/tmp/{name}")
+    listener.bind(f"\0{name}")
     listener.listen(1)
     return listener

@@ -1,4 +1,4 @@
-"""How many bytes wait in this process's TCP sockets, unsent. It only reads; Linux only.
+"""How many bytes wait in this process's TCP sockets, unsent. It only reads.
 
 A small MPI message is complete once the kernel has its bytes, so MPI cannot say this.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import ctypes
 import math
-import sys
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -63,5 +62,5 @@ def unsent_bytes(sockets: Iterable[int]) -> int:
 
 def _unsent(descriptor: int) -> int | None:
     count, request = ctypes.c_int(), ctypes.c_ulong(SIOCOUTQNSD)
-    failed = sys.platform != "linux" or _ioctl(descriptor, request, ctypes.byref(count))
+    failed = _ioctl(descriptor, request, ctypes.byref(count))
     return None if failed else count.value

@@ -1,14 +1,13 @@
 """Sets the options of a TCP socket, and reads what the kernel has measured on it.
 
-Kernels differ in what they offer, and macOS refuses every option on a connection that has just been
-reset. So a refusal raises no error here, and callers must work without any of this.
+A kernel may refuse an option: it may lack BBR, or be the kernel of a sandbox. So a refusal raises
+no error here, and callers must work without any of this.
 """
 
 from __future__ import annotations
 
 import socket
 import struct
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
@@ -49,18 +48,18 @@ class TcpInfo(NamedTuple):
 
 def set_option(connection: socket.socket, name: str, value: int | bytes) -> bool:
     """Set ``SO_KEEPALIVE`` or an option of ``LINUX_OPTIONS``; returns whether the kernel did."""
-    option = getattr(socket, name, LINUX_OPTIONS.get(name) if sys.platform == "linux" else None)
-    if option is not None:
-        with suppress(OSError):
-            level = socket.SOL_SOCKET if name.startswith("SO_") else socket.IPPROTO_TCP
-            connection.setsockopt(level, option, value)
-            return True
+    with suppress(OSError):
+        if name == "SO_KEEPALIVE":
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, value)
+        else:
+            connection.setsockopt(socket.IPPROTO_TCP, LINUX_OPTIONS[name], value)
+        return True
     return False
 
 
 def tcp_info(connection: socket.socket) -> TcpInfo:
-    """Return the kernel's measurements; they are empty on other systems than Linux."""
-    data = _linux_option(connection, "TCP_INFO", TCP_INFO.size).ljust(TCP_INFO.size, bytes(1))
+    """Return the kernel's measurements; they are empty if it does not give them."""
+    data = _get_option(connection, "TCP_INFO", TCP_INFO.size).ljust(TCP_INFO.size, bytes(1))
     recent, resent, delivered, microseconds, sent, needless = TCP_INFO.unpack(data)
     round_trip = microseconds / 1e6 if 0 < microseconds < 0xFFFFFFFF else None
     return TcpInfo(round_trip, recent / 1e6, sent, max(0, resent - needless), delivered)
@@ -68,7 +67,7 @@ def tcp_info(connection: socket.socket) -> TcpInfo:
 
 def congestion_control(connection: socket.socket) -> str:
     """Return the name of a connection's algorithm, such as ``cubic``; empty if it is unknown."""
-    return _linux_option(connection, "TCP_CONGESTION", 16).partition(bytes(1))[0].decode()
+    return _get_option(connection, "TCP_CONGESTION", 16).partition(bytes(1))[0].decode()
 
 
 @contextmanager
@@ -79,7 +78,7 @@ def borrowed(descriptor: int) -> Iterator[socket.socket]:
         OSError: if the descriptor is not an open socket.
     """
     # With this flag Python does not apply the program's default timeout to the descriptor.
-    flags = socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0)
+    flags = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
     connection = socket.socket(type=flags, fileno=descriptor)
     try:
         yield connection
@@ -87,8 +86,7 @@ def borrowed(descriptor: int) -> Iterator[socket.socket]:
         connection.detach()
 
 
-def _linux_option(connection: socket.socket, name: str, size: int) -> bytes:
-    if sys.platform == "linux":
-        with suppress(OSError):
-            return connection.getsockopt(socket.IPPROTO_TCP, LINUX_OPTIONS[name], size)
+def _get_option(connection: socket.socket, name: str, size: int) -> bytes:
+    with suppress(OSError):
+        return connection.getsockopt(socket.IPPROTO_TCP, LINUX_OPTIONS[name], size)
     return b""

@@ -16,7 +16,6 @@ from test_reconnecting import JOB, TWO, after, listener, pair, stack, until  # n
 from gossip_hvd.elastic.service import Membership, Pace
 from gossip_hvd.rendezvous.launching import survey
 from gossip_hvd.rendezvous.launching.hosts import Host
-from gossip_hvd.transport.sockets import channel
 from gossip_hvd.transport.sockets.channel import Channel
 from gossip_hvd.transport.sockets.connect import Mesh
 from gossip_hvd.transport.sockets.exit_notifier import beat
@@ -124,13 +123,6 @@ def test_a_rank_says_that_its_notifier_has_died(stack, caplog) -> None:
     until(ranks, lambda: caplog.text)
     until(ranks, after(0.6))
     assert caplog.text.count("whether rank 0 runs or has ended has died") == 1
-
-
-def test_tls_works_without_the_folder_of_descriptors(monkeypatch) -> None:
-    monkeypatch.setattr(channel, "_as_pipe", lambda text, stack: "/nowhere/fd/3")
-    tls = channel.Tls(*tls_of(SECRET).arguments)
-    with closing(Server(listener(), JOB, lambda request: {"is": "here"}, tls=tls)) as server:
-        assert channel.ask(server.address, JOB, {}, 30 * SLOWER, tls)[0] == {"is": "here"}
 
 
 @pytest.mark.slow

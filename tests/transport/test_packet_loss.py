@@ -140,7 +140,6 @@ def test_the_sockets_of_mpi_are_watched_and_stay_open(
     theirs.sendall(b"still open")
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs several loopback addresses")
 def test_the_links_to_many_hosts_are_checked_in_turn(stack, monkeypatch) -> None:
     kernel = Kernel(monkeypatch, lambda check: 20)
     hosts = [stack.enter_context(socket.create_server((f"127.0.0.{n}", 0))) for n in range(1, 8)]
@@ -152,7 +151,6 @@ def test_the_links_to_many_hosts_are_checked_in_turn(stack, monkeypatch) -> None
     assert switched == [0, 0, 0, 0, 1, 4, 7]  # A link switches at its third check.
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's TCP")
 def test_the_kernels_counters_and_algorithm_are_read_and_set(stack) -> None:
     own = stack.enter_context(listener())
     sender = stack.enter_context(socket.create_connection(own.getsockname()))

@@ -1,14 +1,11 @@
 """A busy machine must not take its own waits for a core for the latency of its link."""
 
 import socket
-import sys
 
 import pytest
 
 from gossip_hvd.transport import FAR
 from gossip_hvd.transport.mpi import paths
-
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux has TCP_INFO")
 
 
 @pytest.fixture

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import socket
-import sys
 import time
 from contextlib import closing
 
@@ -19,8 +18,6 @@ from gossip_hvd.transport.sockets.server import Server
 from gossip_hvd.transport.sockets.streams import CONTROL, FRAME, HEARTBEATS, Header
 
 # ruff: noqa: F811 - the fixture is imported
-
-on_linux = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's TCP")
 
 
 @pytest.fixture
@@ -108,7 +105,6 @@ def port(stack, monkeypatch) -> int:
     return number
 
 
-@on_linux
 @pytest.mark.parametrize(
     "hosts", [["two.test"], ["127.0.0.2", "127.0.0.1"], ["127.0.0.3", "127.0.0.4", "127.0.0.1"]]
 )
@@ -127,7 +123,6 @@ def test_a_dead_address_delays_no_call_and_the_live_one_is_tried_first(
     assert tried[0] == ("127.0.0.1", port)
 
 
-@on_linux
 def test_a_failed_call_says_why_for_each_host(port) -> None:
     with pytest.raises(CallError) as failure:
         call(Endpoint("127.0.0.2", port, 0, ["127.0.0.3", "127.0.0.4"]), JOB, {}, 0.3)
@@ -141,7 +136,6 @@ def test_a_failed_call_says_why_for_each_host(port) -> None:
 # Socket options ----------------------------------------------------------------------------------
 
 
-@on_linux
 def test_the_timeout_is_set_although_python_lacks_its_name(stack, monkeypatch) -> None:
     monkeypatch.delattr(socket, "TCP_USER_TIMEOUT", raising=False)
     own = connected(stack)[0]._peers[1].connections[CONTROL].socket

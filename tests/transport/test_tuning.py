@@ -2,7 +2,6 @@
 
 import os
 import resource
-import sys
 from ipaddress import IPv4Address
 
 import pytest
@@ -106,7 +105,6 @@ def test_programs_that_a_rank_starts_do_not_inherit_the_connections(environ, mon
     assert {name for name in environ if "btl_tcp" in name} == {f"{PREFIX}btl_tcp_flags"}
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="needs epoll")
 def test_ranks_on_several_hosts_use_epoll_unless_the_user_has_chosen(environ, monkeypatch):
     monkeypatch.setattr(os, "environ", environ)
     name = f"{PREFIX}opal_event_include"

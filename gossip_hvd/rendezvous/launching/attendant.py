@@ -154,7 +154,7 @@ def attend(task: dict[str, Any]) -> int:
 
 def _start(task: dict[str, Any]) -> subprocess.Popen[bytes]:
     """Start the program so that it dies with this process, and its orphans become our children."""
-    prctl = getattr(ctypes.CDLL(None), "prctl", lambda *_: 0)  # Only Linux has it.
+    prctl = ctypes.CDLL(None).prctl
     prctl(PR_SET_CHILD_SUBREAPER, 1)
 
     def prepare() -> None:
@@ -252,7 +252,7 @@ def _kill_all(find: Callable[[], list[int]]) -> None:
 def _children() -> dict[int, list[int]]:
     """The living children of every process."""
     children: dict[int, list[int]] = {}
-    for name in filter(str.isdecimal, os.listdir("/proc") if os.path.isdir("/proc") else ()):
+    for name in filter(str.isdecimal, os.listdir("/proc")):
         with suppress(OSError, ValueError):
             state, parent = Path("/proc", name, "stat").read_bytes().rpartition(b")")[2].split()[:2]
             if state != b"Z":

@@ -148,7 +148,7 @@ def bandwidth(mpi: Any, comm: MPI.Comm, target: int, source: int, wait: Wait) ->
 
 
 def tcp_round_trips(sockets: Iterable[int] | None = None) -> tuple[list[str], dict[str, float]]:
-    """What the kernel knows of this process's TCP connections; Linux only.
+    """What the kernel knows of this process's TCP connections.
 
     The kernel answers also while a process waits for a core, so a loaded machine does not look far.
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import re
 import resource
-import select
 import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -131,7 +130,7 @@ def _use_of_epoll(environ: Mapping[str, str], given: Mapping[str, Setting]) -> d
     A later ``mpirun`` must not inherit this, since it watches terminals and files too.
     """
     is_chosen = any(name.endswith("event_include") for name in given)
-    wanted = _spans_hosts(environ) and hasattr(select, "epoll") and not is_chosen
+    wanted = _spans_hosts(environ) and not is_chosen
     return {f"{PREFIX}opal_event_include": "epoll,poll"} if wanted else {}
 
 

@@ -17,10 +17,9 @@ import selectors
 import socket
 import ssl
 import struct
-import tempfile
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from typing import Any, NamedTuple
 
 Address = tuple[str, int]
@@ -46,8 +45,6 @@ STAGGER = 0.25
 
 WELCOME = "welcome"
 """An answer accepts the caller if it has a true value for this key."""
-
-NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
 
 READ = 1 << 16
 """Encrypted bytes that one system call reads at most."""
@@ -94,38 +91,19 @@ class Tls:
             context.minimum_version = ssl.TLSVersion.TLSv1_3
             context.verify_mode = ssl.CERT_REQUIRED
             context.load_verify_locations(cadata=certificate)
-            try:
-                _load_identity(context, _as_pipe, certificate, key, password)
-            except OSError:  # A sandbox may lack /dev/fd.
-                _load_identity(context, _as_file, certificate, key, password)
+            with _readable_once(certificate) as certificate_path, _readable_once(key) as key_path:
+                context.load_cert_chain(certificate_path, key_path, password)
         self.server.num_tickets = 0
 
 
-def _load_identity(
-    context: ssl.SSLContext,
-    path_of: Callable[[str, ExitStack], str],
-    certificate: str,
-    key: str,
-    password: str,
-) -> None:
-    with ExitStack() as stack:
-        context.load_cert_chain(path_of(certificate, stack), path_of(key, stack), password)
-
-
-def _as_pipe(text: str, stack: ExitStack) -> str:
-    """Return a path from which a short text can be read once; it needs no disk."""
+@contextmanager
+def _readable_once(text: str) -> Iterator[str]:
+    """Yield the path of a pipe that holds a short text; unlike a file it needs no disk."""
     reading, writing = os.pipe()
-    stack.callback(os.close, reading)
-    with open(writing, "w") as pipe:
-        pipe.write(text)
-    return f"/dev/fd/{reading}"
-
-
-def _as_file(text: str, stack: ExitStack) -> str:
-    file = stack.enter_context(tempfile.NamedTemporaryFile("w"))  # noqa: SIM115
-    file.write(text)
-    file.flush()
-    return file.name
+    with open(reading, "rb"):
+        with open(writing, "w") as pipe:
+            pipe.write(text)
+        yield f"/proc/self/fd/{reading}"
 
 
 class Channel:
@@ -217,7 +195,7 @@ class Channel:
         """Send what is queued; call it again after BlockingIOError."""
         self._unsent += self._outgoing.read()
         while self._unsent:
-            self._unsent = self._unsent[self.socket.send(self._unsent, NO_SIGPIPE) :]
+            self._unsent = self._unsent[self.socket.send(self._unsent, socket.MSG_NOSIGNAL) :]
 
     @property
     def has_unsent(self) -> bool:
@@ -319,7 +297,7 @@ def _converse(
     answer: dict[str, Any] = {}
     try:
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connected.sendall(preamble(slot, tls), NO_SIGPIPE)
+        connected.sendall(preamble(slot, tls), socket.MSG_NOSIGNAL)
         channel = Channel(connected, tls.client if tls else None)
         channel.handshake()
         channel.queue(encode(job, request))

@@ -17,7 +17,6 @@ from collections.abc import Collection
 from contextlib import suppress
 
 from gossip_hvd.failures.threads import start_thread
-from gossip_hvd.transport.sockets.channel import NO_SIGPIPE
 
 SLICE, MIN_SLICE_BYTES = 0.025, 1500
 """Seconds of the link that a connection takes at a time, so that connections share it evenly."""
@@ -100,7 +99,7 @@ class EmulatedUplink:
                 if (pause := left_at + self.round_trip / 2 - time.monotonic()) > 0:
                     return pause
                 with suppress(BlockingIOError):
-                    data = data[connection.send(data, NO_SIGPIPE) :]
+                    data = data[connection.send(data, socket.MSG_NOSIGNAL) :]
                 if data:
                     held[0] = left_at, data
                     return RETRY

@@ -47,8 +47,6 @@ PAUSES = (0.0, 0.1, 0.3)
 BEAT_INTERVAL, BEAT_BYTES = 0.25, 16
 """Seconds between two beats, and the size of one."""
 
-NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
-
 
 def beat(key: str, sender: int, number: int) -> bytes:
     """Return a beat of a rank, on the connection that has this key."""
@@ -120,8 +118,8 @@ class ExitNotifier:
             if connection is not None:
                 descriptor = connection.fileno().to_bytes(4, sys.byteorder)
                 rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, descriptor)]
-                sent = self._socket.sendmsg([line[:1]], rights, NO_SIGPIPE)
-            self._socket.sendall(line[sent:], NO_SIGPIPE)
+                sent = self._socket.sendmsg([line[:1]], rights, socket.MSG_NOSIGNAL)
+            self._socket.sendall(line[sent:], socket.MSG_NOSIGNAL)
 
 
 class _Beats:
@@ -141,7 +139,9 @@ class _Beats:
             return
         for connection, (key, number) in list(self._connections.items()):
             try:
-                connection.send(beat(key, self._rank, number), socket.MSG_DONTWAIT | NO_SIGPIPE)
+                connection.send(
+                    beat(key, self._rank, number), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL
+                )
                 self._connections[connection] = key, number + 1
             except BlockingIOError:
                 continue  # The peer has many that it has not read.
@@ -158,12 +158,9 @@ class _Beats:
 def _is_running(process: int) -> bool:
     """Whether a process exists, and neither a signal nor a debugger has stopped it."""
     try:
-        if sys.platform == "linux":
-            with open(f"/proc/{process}/stat", "rb") as file:
-                state = file.read().rpartition(b")")[2]
-        else:
-            state = subprocess.check_output(["ps", "-o", "state=", "-p", f"{process}"])
-    except (OSError, subprocess.SubprocessError):
+        with open(f"/proc/{process}/stat", "rb") as file:
+            state = file.read().rpartition(b")")[2]
+    except OSError:
         return False
     return state.strip()[:1] not in (b"", b"T", b"t", b"Z", b"X")
 

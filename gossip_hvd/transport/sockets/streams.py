@@ -31,7 +31,7 @@ from operator import attrgetter
 from typing import NamedTuple, Protocol
 
 from gossip_hvd.transport.packet_loss import LossMonitor
-from gossip_hvd.transport.sockets.channel import NO_SIGPIPE, Channel
+from gossip_hvd.transport.sockets.channel import Channel
 from gossip_hvd.transport.sockets.emulation import EmulatedUplink
 from gossip_hvd.transport.tcp import set_option
 
@@ -249,7 +249,7 @@ class Connection:
         if self.emulated:
             return self.emulated.send(self.socket, parts[0], urgent=self.stream == CONTROL)
         try:
-            return self.socket.sendmsg(parts, (), NO_SIGPIPE)
+            return self.socket.sendmsg(parts, (), socket.MSG_NOSIGNAL)
         except BlockingIOError:
             return 0
         except OSError:

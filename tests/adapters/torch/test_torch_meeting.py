@@ -213,11 +213,7 @@ def test_a_horovod_script_on_machines_of_different_sizes(tmp_path, on_loss):
 
 
 ALONE = """
-import copy, os, socket, torch
-for module, names in ((socket, "TCP_USER_TIMEOUT TCP_KEEPIDLE TCP_INFO MSG_NOSIGNAL"),
-                      (os, "sched_getaffinity posix_fallocate")):  # as on macOS
-    for name in names.split():
-        delattr(module, name)
+import copy, torch
 from gossip_hvd.torch import ddp
 
 plain = torch.nn.Linear(40, 40)
@@ -237,7 +233,7 @@ print("ends:", ddp.size(), torch.equal(*(model.weight for model in models)))
 
 
 @pytest.mark.release
-def test_alone_attach_changes_nothing_and_linuxs_names_are_not_needed(tmp_path):
+def test_alone_attach_changes_nothing(tmp_path):
     with Machines(tmp_path) as machines:
         alone = machines.start("alone", sys.executable, "-c", ALONE, MEET="")
         both = [machines.start(name, sys.executable, "-c", ALONE) for name in "ab"]
