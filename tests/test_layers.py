@@ -50,7 +50,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("compression", "lr_correction"),
     ("buffer", "topology", "failures"),
     ("seeded_random", "schedules", "__init__"),
-    ("addresses", "minimum_versions", "quantities", "serialization"),
+    ("addresses", "host", "minimum_versions", "quantities", "serialization"),
     ("advice", "errors", "horovod_only", "messages", "profiling"),
 )
 """All layers, the highest first. A unit may import units of lower layers, not of its own layer.

@@ -7,6 +7,9 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
+import psutil
+
+from gossip_hvd import quantities
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.quantities import read_in_range, read_short_time, read_size
 
@@ -51,11 +54,11 @@ def require_memory(nbytes: float, what: str, remedy: str) -> None:
     Raises:
         ConfigError: states both.
     """
-    there = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    there = psutil.virtual_memory().total
     if nbytes > there:
         raise ConfigError(
-            f"{what} would take {nbytes / 1e9:,.1f} GB of memory or more: the limit is this "
-            f"machine's {there / 1e9:,.1f} GB. {remedy}"
+            f"{what} would take {quantities.amount(nbytes)} of memory or more: the limit is this "
+            f"machine's {quantities.amount(there)}. {remedy}"
         )
 
 

@@ -12,6 +12,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from gossip_hvd.info.gpu_check import check_gpu, select_gpu
 from gossip_hvd.info.launch import gpus
 from gossip_hvd.transport import mpi
@@ -74,10 +76,7 @@ def _library() -> tuple[str, str]:
 
 def _one_mpi() -> tuple[str, str]:
     """Check that exactly one MPI library is loaded, by the files that this process has mapped."""
-    if not Path("/proc/self/maps").exists():
-        return "none", "this system does not say"
-    lines = Path("/proc/self/maps").read_text(encoding="utf-8").splitlines()
-    paths = {line.split(maxsplit=5)[5] for line in lines if "/libmpi" in line}
+    paths = (mapped.path for mapped in psutil.Process().memory_maps())
     libraries = sorted(path for path in paths if LIBRARY.match(Path(path).name))
     return "ok" if len(libraries) == 1 else "FAIL", " and ".join(libraries)
 

@@ -13,6 +13,8 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from gossip_hvd import messages
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.settings import busy_limit, given, number_in, setting, stall_limits
@@ -199,9 +201,9 @@ def require_room_for_slurm_tasks() -> None:
 @functools.cache
 def warn_if_bound() -> None:
     """Warn once on each host. A launcher that has only one core itself has not bound its ranks."""
-    if launcher_rank(LOCAL_RANK) or not hasattr(os, "sched_getaffinity"):
+    if launcher_rank(LOCAL_RANK):
         return
-    with suppress(OSError):  # without /proc, or an ancestor has just ended
+    with suppress(OSError, psutil.Error):  # An ancestor has just ended, or is hidden.
         if _cores(os.sched_getaffinity(0)) > 1 or (launcher := _launcher()) is None:
             return
         if (cores := _cores(os.sched_getaffinity(launcher))) > 1:
@@ -224,10 +226,7 @@ def _cores(processors: Iterable[int]) -> int:
 
 def _launcher() -> int | None:
     """The process that has started this rank, perhaps through a shell script."""
-    process = os.getppid()
-    while process:
-        before, _, after = Path(f"/proc/{process}/stat").read_bytes().rpartition(b")")
-        if before.partition(b"(")[2].decode(errors="replace").startswith(LAUNCHER_PROCESSES):
-            return process
-        process = int(after.split()[1])
+    for process in psutil.Process().parents():
+        if process.name().startswith(LAUNCHER_PROCESSES):
+            return int(process.pid)
     return None

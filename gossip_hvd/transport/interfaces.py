@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-import fcntl
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
 from ipaddress import IPv4Address, IPv4Network
 
-SIOCGIFADDR = 0x8915
+import psutil
 
 EXCLUDED = "127.0.0.1/8,sppp"
 """The default of ``btl_tcp_if_exclude``."""
 
 
 def addresses() -> dict[str, IPv4Address]:
-    """The interfaces that have an IPv4 address, by name."""
-    found = {}
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
-        for _, name in socket.if_nameindex():
-            with suppress(OSError):
-                answer = fcntl.ioctl(asked, SIOCGIFADDR, name.encode().ljust(40, b"\0"))
-                found[name] = IPv4Address(answer[20:24])
+    """The first IPv4 address of each interface that has one, without aliases such as eth0:1."""
+    found: dict[str, IPv4Address] = {}
+    for name, entries in psutil.net_if_addrs().items():
+        for entry in entries:
+            if entry.family == socket.AF_INET and ":" not in name:
+                found.setdefault(name, IPv4Address(entry.address))
     return found
 
 

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import time
 from collections.abc import Iterable
-from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+import psutil
 
 from gossip_hvd.analysis.measure.team import Team
+from gossip_hvd.host import boot_id
 from gossip_hvd.job.agreement import gather_values
 
 BUSY = 0.2
@@ -39,31 +39,20 @@ class Usage(NamedTuple):
 
     @classmethod
     def now(cls) -> Usage:
-        """So far; zeros if the system does not tell."""
-        try:
-            ticks = Path("/proc/stat").read_text().split()[1:9]
-        except OSError:
-            return cls(0.0, 0.0, 0.0)
-        seconds = [int(one) / os.sysconf("SC_CLK_TCK") for one in ticks]
-        user, nice, system, *_, stolen = seconds  # Interrupts are left out: they move our bytes.
-        return cls(time.process_time(), user + nice + system + stolen, sum(seconds))
+        """So far. Interrupts do not count as used, since they move our bytes."""
+        times = psutil.cpu_times()
+        used = times.user + times.nice + times.system + times.steal
+        total = used + times.idle + times.iowait + times.irq + times.softirq
+        return cls(time.process_time(), used, total)
 
 
 def busy_since(before: Usage, team: Team) -> list[str]:
     """A sentence for each machine that was busy since then; every rank calls it."""
     used = (b - a for a, b in zip(before, Usage.now(), strict=True))
-    every = gather_values(team.world, [_kernel(), socket.gethostname(), *used], "the load of hosts")
+    every = gather_values(team.world, [boot_id(), socket.gethostname(), *used], "the load of hosts")
     # Containers on one machine have names of their own, and see the load of all.
     names: dict[str, str] = {}
     return busy((names.setdefault(kernel, host), Usage(*rest)) for kernel, host, *rest in every)
-
-
-def _kernel() -> str:
-    """What all processes of one machine have in common."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text()
-    except OSError:
-        return socket.gethostname()
 
 
 def busy(ranks: Iterable[tuple[str, Usage]]) -> list[str]:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import socket
 import time
 from functools import cache
-from pathlib import Path
 from typing import NamedTuple
 from zlib import crc32
 
+from gossip_hvd.host import boot_id
 from gossip_hvd.tuning.measurements import Processor
 
 
@@ -32,11 +31,8 @@ class CpuTimes(NamedTuple):
 @cache
 def this_processor() -> Processor:
     """Return this rank's cores."""
-    boot_id = Path("/proc/sys/kernel/random/boot_id")  # Containers of one machine share it.
-    machine = boot_id.read_text() if os.access(boot_id, os.R_OK) else socket.gethostname()
-    has_affinity = hasattr(os, "sched_getaffinity")
-    cores = sorted(os.sched_getaffinity(0) if has_affinity else range(os.cpu_count() or 1))
-    return Processor(crc32(f"{machine} {cores}".encode()), len(cores))
+    cores = sorted(os.sched_getaffinity(0))
+    return Processor(crc32(f"{boot_id()} {cores}".encode()), len(cores))
 
 
 def cpu_times() -> CpuTimes:

@@ -227,10 +227,9 @@ def test_the_capacity_counts_pytorchs_cache_and_its_limit(monkeypatch):
 # Before the first step -------------------------------------------------------------------------
 
 
-def write_linux_files(root: Path, available: int, limits: dict[str, object]) -> None:
+def write_linux_files(root: Path, limits: dict[str, object]) -> None:
     """A process in the cgroup ``job/task``; every group has 1 GB in use, beside cached files."""
     (root / "proc/self").mkdir(parents=True)
-    (root / "proc/meminfo").write_text(f"MemAvailable:  {available // 1024} kB\nSwapFree: 0 kB\n")
     (root / "proc/self/cgroup").write_text("0::/job/task\n")
     for name, limit in limits.items():
         (group := root / "sys/fs/cgroup" / name).mkdir(parents=True, exist_ok=True)
@@ -244,9 +243,10 @@ def write_linux_files(root: Path, available: int, limits: dict[str, object]) -> 
 )
 def test_free_host_memory_is_that_of_the_container(tmp_path, monkeypatch, limits, free):
     monkeypatch.setattr(footprint, "ROOT", tmp_path)
-    assert footprint.free_host_bytes() is None
-    write_linux_files(tmp_path, 64 * GB, limits)
-    assert footprint.free_host_bytes() == free * GB
+    monkeypatch.setattr("psutil.virtual_memory", lambda: SimpleNamespace(available=64 * GB))
+    monkeypatch.setattr("psutil.swap_memory", lambda: SimpleNamespace(free=2 * GB))
+    write_linux_files(tmp_path, limits)
+    assert footprint.free_host_bytes() == (free + 2) * GB
 
 
 @pytest.fixture

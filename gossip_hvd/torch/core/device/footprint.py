@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
 import torch
 
 from gossip_hvd.adapter.model import Model
@@ -31,7 +32,7 @@ SCRATCH_PER_VALUE = 40
 """The most bytes on a GPU for each value of a batch; a turn has at most half of all values."""
 
 ROOT = Path("/")
-"""Of the files in which Linux reports its memory."""
+"""Of the files in which Linux reports the limits of a container."""
 
 
 def check_memory(
@@ -79,19 +80,14 @@ def scratch_bytes(layout: Layout) -> int:
     return SCRATCH_PER_VALUE * in_batch
 
 
-def free_host_bytes() -> int | None:
-    """Return how much more this process may use, swap included; None if Linux does not tell it."""
-    try:
-        kilobytes = _numbers_in(ROOT / "proc/meminfo")
-        free = 1024 * kilobytes["MemAvailable"]
-        swap = 1024 * kilobytes["SwapFree"]
-    except (OSError, KeyError):
-        return None
+def free_host_bytes() -> int:
+    """Return how much more this process may use, swap included."""
+    free = psutil.virtual_memory().available
     for group in _own_cgroups():
         with suppress(OSError, ValueError, KeyError):  # Without a limit the file says "max".
             limit = int((group / "memory.max").read_text())
             free = min(free, limit - _numbers_in(group / "memory.stat")["anon"])
-    return max(0, free) + swap
+    return int(max(0, free) + psutil.swap_memory().free)
 
 
 def _host_bytes(model: Model, layout: Layout) -> int:
@@ -115,7 +111,7 @@ def _still_to_allocate(
 
 def _require_host_memory(needed: int, layout: Layout) -> None:
     free = free_host_bytes()
-    if free is None or needed <= free:
+    if needed <= free:
         return
     weights = _count_weights(layout)
     _refuse(
@@ -160,5 +156,5 @@ def _own_cgroups() -> list[Path]:
 
 def _numbers_in(path: Path) -> dict[str, int]:
     """Read lines that begin with a name and a number."""
-    pairs = re.findall(r"^(\w+):? +(\d+)", path.read_text(), re.MULTILINE)
+    pairs = re.findall(r"^(\w+) (\d+)", path.read_text(), re.MULTILINE)
     return {name: int(number) for name, number in pairs}
