@@ -11,6 +11,8 @@ import re
 from collections.abc import Callable, Mapping
 from decimal import Decimal
 
+import humanize
+
 from gossip_hvd.errors import ConfigError
 
 QUANTITY = re.compile(r"\s*\+?((?:\d[\d_]*\.?\d*|\.\d+)(?:[eE][-+]?\d{1,3})?)\s*(\D*?)\s*")
@@ -185,33 +187,26 @@ def in_words(time: float) -> str:
 
 
 def duration(seconds: float) -> str:
-    """A time that a person waits, in whole units.
+    """A time that a person waits, in whole seconds; from an hour on, in whole minutes.
 
     Example:
         >>> from gossip_hvd.quantities import duration
         >>> duration(42.4), duration(232), duration(9000)
-        ('42 s', '3 min 52 s', '2 h 30 min')
+        ('42 seconds', '3 minutes and 52 seconds', '2 hours and 30 minutes')
     """
-    whole = round(seconds)
-    if whole < 120:
-        return f"{whole} s"
-    if whole < 3600:
-        return f"{whole // 60} min {whole % 60} s"
-    return f"{whole // 3600} h {whole % 3600 // 60} min"
+    unit = "seconds" if seconds < 3600 else "minutes"
+    return humanize.precisedelta(round(seconds), unit, format="%.0f")
 
 
 def amount(nbytes: float) -> str:
-    """Bytes in words, with two or three digits.
+    """Bytes in words, with at most three digits.
 
     Example:
         >>> from gossip_hvd.quantities import amount
         >>> amount(128), amount(34_816_000)
-        ('128 bytes', '34.8 MB')
+        ('128 Bytes', '34.8 MB')
     """
-    for unit, size in (("GB", 1e9), ("MB", 1e6), ("KB", 1e3)):
-        if nbytes >= size:
-            return f"{figure(nbytes / size, 3)} {unit}"
-    return f"{nbytes:.0f} bytes"
+    return humanize.naturalsize(nbytes, format="%.3g")
 
 
 def counted(number: int, what: str) -> str:

@@ -79,7 +79,7 @@ def test_without_whole_steps_a_slow_spell_fixes_no_shares_for_good(delay):
 def test_the_last_line_calls_an_unmeasured_time_a_bound():
     totals = {"steps": 9, "seconds": 20, "seconds_alone": 40, "same_batch": True}
     totals |= {"machines": 2, "most_machines": 2, "same_model": True, "is_upper_bound": True}
-    assert "(one machine: at most about 40 s)" in end_line(totals)
+    assert "(one machine: at most about 40 seconds)" in end_line(totals)
 
 
 def test_room_is_judged_on_every_gpu_that_the_process_uses():

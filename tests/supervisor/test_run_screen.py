@@ -102,7 +102,8 @@ def test_the_lines_of_a_trainer_and_the_checkpoint_of_a_survivor(tmp_path):
             one.ends()
             assert f"has trained for {step} steps" in one.text
             assert re.fullmatch(
-                r"60 steps in \d+ s \(one machine: at most about \d+ s for these samples\)\. Both "
+                r"60 steps in \d[\w ]+ \(one machine: at most about \d[\w ]+ for these samples\)\. "
+                "Both "
                 r"machines hold the same model\.",
                 own_lines(one)[-1],
             )

@@ -90,7 +90,8 @@ def test_the_time_alone_has_the_evaluations_but_not_the_waits(monkeypatch):
     counted.count_step(2, 2.0)
     job = {"machines": 2, "most_machines": 2, "same_batch": True, "same_model": True}
     assert end_line(counted.as_json() | job) == (
-        "11 steps in 2 min 12 s (one machine: about 2 min 24 s). Both machines hold the same model."
+        "11 steps in 2 minutes and 12 seconds (one machine: about 2 minutes and 24 seconds). "
+        "Both machines hold the same model."
     )
 
 
@@ -107,7 +108,7 @@ def test_the_last_line_adds_up_the_absences_of_this_machine_and_of_others(monkey
         counted.count_absence(is_complete=True)
     job = {"machines": 2, "most_machines": 2, "same_batch": True, "same_model": True}
     line = end_line(counted.as_json() | job | {"longest_away": counted.seconds_away})
-    assert "A machine was away for 71 s in all." in line
+    assert "A machine was away for 1 minute and 11 seconds in all." in line
 
 
 @pytest.mark.parametrize("job", [{"same_model": False}, {"same_model": None}, {"machines": 1}])
@@ -126,10 +127,12 @@ def test_a_long_transfer_shows_in_the_terminal_and_in_status(monkeypatch, capsys
             screen.report_transfer("receiving a small model", done, 100)
         for clock.now, done in ((0, 0), (2, 10**7), (4, 2 * 10**7), (6, 3 * 10**7)):
             screen.report_transfer("receiving the model", done, 10**9)
-        expected = "gossip_hvd: receiving the model: 20 MB of 1 GB, 3 min 16 s left.\n"
+        expected = (
+            "gossip_hvd: receiving the model: 20 MB of 1 GB, 3 minutes and 16 seconds left.\n"
+        )
         assert capsys.readouterr().err == expected
         main(["status"])
-        assert "receiving the model: 30 MB of 1 GB, 3 min 14 s left." in capsys.readouterr().out
+        assert "model: 30 MB of 1 GB, 3 minutes and 14 seconds left." in capsys.readouterr().out
         screen.report_transfer("receiving the model", 10**9, 10**9)
         main(["status", "--json"])
         assert json.loads(capsys.readouterr().out)["transfer"] is None

@@ -20,7 +20,7 @@ from gossip_hvd.tuning.policy import TRIAL
 
 @pytest.mark.parametrize(
     ("method", "rounds", "sent"),
-    [(Crossover(), ROUNDS, "1.05 MB"), (LocalSGD(period=12), 24, "131 KB")],
+    [(Crossover(), ROUNDS, "1.05 MB"), (LocalSGD(period=12), 24, "131 kB")],
 )
 def test_the_line_comes_after_the_first_rounds_with_an_exchange(
     method: Method, rounds: int, sent: str
@@ -34,7 +34,7 @@ def test_the_line_comes_after_the_first_rounds_with_an_exchange(
     assert f"each node sends {sent} in a step" in str(lines[-1])
 
 
-@pytest.mark.parametrize(("wire_dtype", "sent"), [("float16", "200 KB"), ("int8", "102 KB")])
+@pytest.mark.parametrize(("wire_dtype", "sent"), [("float16", "200 kB"), ("int8", "102 kB")])
 def test_the_line_counts_only_rounds_with_the_bits_that_auto_has_chosen(wire_dtype, sent):
     sim, first = Simulation.of_vector(2, Crossover(), 100_000), FirstRounds()
     for done in range(1, TRIAL + ROUNDS + 1):
@@ -66,7 +66,7 @@ def test_the_bytes_are_those_of_a_usual_step_on_a_narrow_wire(timing: str, start
     for _ in range(ROUNDS + 1):
         sim.step()
         line = line or first.sentence(sim.engines[0])
-    assert 85 < float(str(line).split("sends ")[1].split(" KB")[0]) < 120
+    assert 85 < float(str(line).split("sends ")[1].split(" kB")[0]) < 120
 
 
 def test_the_bytes_are_those_of_all_rounds_of_a_step() -> None:
@@ -78,7 +78,7 @@ def test_the_bytes_are_those_of_all_rounds_of_a_step() -> None:
         if number in (1, 5, 7, 9):  # The second step is skipped.
             engine.tuner.steps.note(engine.reductions)
         line = first.sentence(engine)
-    assert "sends 800 KB in a step" in str(line)
+    assert "sends 800 kB in a step" in str(line)
 
 
 def test_the_line_is_printed_once_if_logging_is_not_configured(
@@ -122,4 +122,4 @@ def test_the_line_says_that_its_bytes_are_those_of_one_of_several_optimizers():
     for _ in range(ROUNDS):
         sim.step(lambda node, weights: np.add(weights, 1, out=weights))
         line = first.sentence(sim.engines[0], models=2)
-    assert line == "each node sends 400 KB in a step of one of its 2 optimizers."
+    assert line == "each node sends 400 kB in a step of one of its 2 optimizers."

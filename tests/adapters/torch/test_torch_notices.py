@@ -231,7 +231,7 @@ def test_the_first_line_says_if_overlap_changes_the_recipes_bits(me: Rank) -> No
 def test_who_changed_nothing_but_the_import_reads_three_lines() -> None:
     done = launch(UNCHANGED, 2, environ={"GOSSIP_HVD_NODE_SIZE": "1"})
     assert done.code == 0, done.text
-    for sentence in (DECIDES, NEVER, "each node sends 128 bytes in a step"):
+    for sentence in (DECIDES, NEVER, "each node sends 128 Bytes in a step"):
         assert done.err.count(sentence) == 1, done.text
 
 
