@@ -1,18 +1,18 @@
 """Writes to stderr, whatever has become of the program's streams.
 
 A program may close its streams, or write them to a full disk or to a pipe that nobody reads.
-Nothing here raises, or blocks for longer than ``BLOCKED`` seconds.
+Nothing here raises, or blocks for longer than ``BLOCKED`` seconds, since the thread that writes may
+be the one that must end the job.
 """
 
 from __future__ import annotations
 
 import io
-import logging
 import os
 import sys
 import threading
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any
 
 BLOCKED = 3.0
@@ -27,41 +27,24 @@ def say(text: str) -> None:
 
     def write() -> None:
         _flush(sys.stdout)
-        _leave_line_of_first_rank()
-        with suppress(Exception), ExitStack() as bars:
-            if _progress_bars():
-                with suppress(Exception):
-                    bars.enter_context(sys.modules["tqdm"].tqdm.external_write_mode(sys.stderr))
-            try:
-                sys.stderr.write(text)
-                sys.stderr.flush()
-            except Exception:
-                _write_descriptor(text)  # Python's own stream may be closed, or None.
+        with suppress(Exception), own_line():
+            _write(text)
 
     call_with_timeout(write)
 
 
-def _progress_bars() -> list[Any]:
-    """Return the open bars of tqdm. Those of rich take over stderr, and so need no help."""
-    try:
-        return list(sys.modules["tqdm"].tqdm._instances)
-    except Exception:
-        return []
-
-
-def _leave_line_of_first_rank() -> None:
-    """Under ``run`` the machine's first rank draws the progress bar, which others cannot move."""
-    if UNDER_RUN in os.environ and os.environ.get("LOCAL_RANK", "0") not in ("0", "-1"):
-        _write("\n")
-
-
-def clear_progress_bars(record: logging.LogRecord) -> bool:
-    """A filter that lets every record pass, onto an empty line; bars return at their next step."""
-    for bar in _progress_bars():
-        with suppress(Exception):
-            bar.clear(nolock=True)
-    _leave_line_of_first_rank()
-    return True
+@contextmanager
+def own_line() -> Iterator[None]:
+    """Clear the program's tqdm bars for what is written inside, and draw them again below it."""
+    with ExitStack() as bars:
+        with suppress(Exception):  # The program may not have imported tqdm.
+            # To make tqdm's lock would fix multiprocessing's start method before the program does.
+            tqdm = sys.modules["tqdm"].tqdm
+            bars.enter_context(tqdm.external_write_mode(sys.stderr, nolock=True))
+        # Under ``run`` the machine's first rank draws the bar, which other ranks cannot clear.
+        if UNDER_RUN in os.environ and os.environ.get("LOCAL_RANK", "0") not in ("0", "-1"):
+            _write("\n")
+        yield
 
 
 def say_fatal(text: str) -> None:
@@ -77,7 +60,12 @@ def say_fatal(text: str) -> None:
 
 def write_to_real_stderr(text: str) -> None:
     """Write to file descriptor 2, past all of Python's streams."""
-    call_with_timeout(lambda: _write_descriptor(text))
+
+    def write() -> None:
+        with suppress(OSError), open(2, "wb", closefd=False) as stream:
+            stream.write(text.encode(errors="replace"))
+
+    call_with_timeout(write)
 
 
 def is_real_stderr(stream: object) -> bool:
@@ -100,11 +88,6 @@ def _write(text: str) -> None:
     with suppress(Exception):
         sys.stderr.write(text)
         sys.stderr.flush()
-
-
-def _write_descriptor(text: str) -> None:
-    with suppress(OSError), open(2, "wb", closefd=False) as stream:
-        stream.write(text.encode(errors="replace"))
 
 
 def call_with_timeout(function: Callable[[], None]) -> None:

@@ -8,6 +8,7 @@ import logging
 
 import pytest
 
+from gossip_hvd import messages
 from gossip_hvd.cli import main
 from gossip_hvd.messages.streams import say
 from gossip_hvd.rendezvous.run_folder import TASK, new_run_folder
@@ -146,11 +147,11 @@ def test_no_line_is_glued_to_a_progress_bar(monkeypatch):
     monkeypatch.setattr(tqdm, "monitor_interval", 0)
     monkeypatch.setattr("sys.stderr", terminal := io.StringIO())
     monkeypatch.setattr(
-        log := logging.getLogger("gossip_hvd"), "handlers", [logging.StreamHandler(terminal)]
+        logging.getLogger("gossip_hvd"), "handlers", [logging.StreamHandler(terminal)]
     )
     with tqdm(total=10, desc="bar"):
         say("gossip_hvd: said\n")
-        log.warning("gossip_hvd: logged")
+        messages.warn("topic", "logged")
     lines = terminal.getvalue().split("\n")
     assert [line.rpartition("\r")[2] for line in lines[:2]] == [
         "gossip_hvd: said",
