@@ -26,6 +26,7 @@ from gossip_hvd.failures.memberships import forget_changes
 from gossip_hvd.failures.redaction import redacted
 from gossip_hvd.failures.waits import current_waits, facts_of
 from gossip_hvd.serialization import json_values
+from gossip_hvd.serialization.whole_files import write_whole
 
 FORMAT, VERSION = "gossip_hvd.record", 1
 LARGEST_FILE = 1 << 26
@@ -117,21 +118,11 @@ def write_record(folder: Path, record: Record, events: Iterable[Event]) -> Path:
     """
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     path = path_of(folder, record.rank)
-    draft = path.with_suffix(f".{os.getpid()}.tmp")
     head = {k: v for k, v in asdict(record).items() if k != "events"}
     head |= {"why": redacted(record.why), "where": redacted(record.where)}
     lines = [json.dumps({"format": FORMAT, "version": VERSION, **head})]
     lines += [json.dumps([round(event.time, 6), *event[1:]]) for event in events]
-    draft.unlink(missing_ok=True)
-    try:
-        # A new file of our own; never follow a link.
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
-        with open(os.open(draft, flags, 0o600), "w") as file:
-            file.write("\n".join(lines) + "\n")
-        draft.replace(path)
-    except BaseException:
-        draft.unlink(missing_ok=True)
-        raise
+    write_whole(path, "\n".join(lines) + "\n")
     return path
 
 

@@ -11,7 +11,6 @@ import json
 import os
 import shutil
 import tempfile
-import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -19,6 +18,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from gossip_hvd.serialization.whole_files import write_whole
 from gossip_hvd.settings import setting
 
 NAME_PREFIX = "gossip_hvd-run-"
@@ -150,10 +150,8 @@ def read_json(path: Path) -> Any:
 
 
 def write_json(path: Path, value: object) -> None:
-    """Replace a file atomically."""
-    partial = path.with_name(f".{path.name}.{os.getpid()}.{threading.get_ident()}")
-    partial.write_text(json.dumps(value), encoding="utf-8")
-    partial.replace(path)
+    """Replace a file atomically; the umask decides who may read it."""
+    write_whole(path, json.dumps(value), mode=0o666)
 
 
 def _own_folders() -> Iterator[RunFolder]:

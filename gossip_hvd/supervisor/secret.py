@@ -21,6 +21,7 @@ from typing import NamedTuple
 from gossip_hvd import messages
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.environment import slurm_tasks_meet
+from gossip_hvd.serialization.whole_files import write_whole
 from gossip_hvd.settings import PREFIX, SHORTEST_SECRET, given, setting
 from gossip_hvd.transport.interfaces import address_towards
 from gossip_hvd.transport.sockets.channel import Address, Endpoint
@@ -91,8 +92,7 @@ def save(text: str) -> Path | None:
     path = saved_path()
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w") as file:
-            file.write(f"{text}\n")
+        write_whole(path, f"{text}\n")
     except OSError as error:
         messages.show(f"the secret cannot be saved in {path}: {error.strerror}.")
         return None
