@@ -9,7 +9,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from gossip_hvd.analysis.costs import Measured
+from gossip_hvd.analysis.costs.measured import Measured
 from gossip_hvd.analysis.measure.bench import NO_ADVICE, BenchOptions, BenchResults, measure
 from gossip_hvd.analysis.measure.team import Team
 from gossip_hvd.commands.arguments import (

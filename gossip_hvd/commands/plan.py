@@ -10,10 +10,12 @@ from functools import partial
 from typing import Any
 
 from gossip_hvd.adapter.options import WIRE_DTYPES, EngineOptions
-from gossip_hvd.analysis.costs import Job, Measured, Prediction, Speeds, Study
 from gossip_hvd.analysis.costs.advice import METHODS as BASELINES
 from gossip_hvd.analysis.costs.advice import passed_over
-from gossip_hvd.analysis.costs.job import NODES, RANKS, SAMPLE
+from gossip_hvd.analysis.costs.job import NODES, RANKS, SAMPLE, Job
+from gossip_hvd.analysis.costs.measured import Measured
+from gossip_hvd.analysis.costs.prediction import Prediction, Study
+from gossip_hvd.analysis.costs.speeds import Speeds
 from gossip_hvd.analysis.costs.trainable import count_weights, read_shapes
 from gossip_hvd.analysis.costs.unequal_machines import LARGEST_BATCH, UnequalMachines
 from gossip_hvd.analysis.costs.verdict import Situation

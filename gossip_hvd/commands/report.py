@@ -9,8 +9,9 @@ from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
-from gossip_hvd.analysis.costs import Measured, Speeds
+from gossip_hvd.analysis.costs.measured import Measured
 from gossip_hvd.analysis.costs.observed import predicted
+from gossip_hvd.analysis.costs.speeds import Speeds
 from gossip_hvd.analysis.report.drawing import write_png
 from gossip_hvd.analysis.report.page import page
 from gossip_hvd.analysis.report.report import Report, charts

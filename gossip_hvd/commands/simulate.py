@@ -16,8 +16,9 @@ import numpy as np
 from gossip_hvd import __version__
 from gossip_hvd.adapter.effects import of_rounds
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.analysis.costs import Job, Speeds
+from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.rounds import LONGEST, Course
+from gossip_hvd.analysis.costs.speeds import Speeds
 from gossip_hvd.analysis.simulation.clock import Clock
 from gossip_hvd.analysis.simulation.curves import plot, require_matplotlib, write_csv, write_json
 from gossip_hvd.analysis.simulation.optimizers import OPTIMIZERS

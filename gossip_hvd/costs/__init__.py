@@ -1,18 +1,12 @@
-"""Predicts the time of a training step; the public name of ``gossip_hvd.analysis.costs``."""
+"""Predicts the time of a training step; the public names of ``gossip_hvd.analysis.costs``."""
 
-from gossip_hvd.analysis.costs import (
-    Advice,
-    Agreement,
-    Job,
-    Measured,
-    Prediction,
-    Speeds,
-    Study,
-    advise,
-    in_sites,
-    predict,
-    recommend,
-)
+from gossip_hvd.analysis.costs.advice import Advice, advise, recommend
+from gossip_hvd.analysis.costs.agreement import Agreement
+from gossip_hvd.analysis.costs.job import Job
+from gossip_hvd.analysis.costs.measured import Measured
+from gossip_hvd.analysis.costs.prediction import Prediction, Study, predict
+from gossip_hvd.analysis.costs.sites import in_sites
+from gossip_hvd.analysis.costs.speeds import Speeds
 
 __all__ = [
     "Advice",

@@ -11,9 +11,12 @@ from typing import Any, NamedTuple
 
 from gossip_hvd import __version__
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.analysis.costs import Advice, Job, Measured, Prediction, Speeds, Study, recommend
-from gossip_hvd.analysis.costs.advice import among
+from gossip_hvd.analysis.costs.advice import Advice, among, recommend
+from gossip_hvd.analysis.costs.job import Job
+from gossip_hvd.analysis.costs.measured import Measured
+from gossip_hvd.analysis.costs.prediction import Prediction, Study
 from gossip_hvd.analysis.costs.sites import in_sites
+from gossip_hvd.analysis.costs.speeds import Speeds
 from gossip_hvd.analysis.measure.busy import Usage, busy_since, sharing
 from gossip_hvd.analysis.measure.links import (
     LinkSpeeds,

@@ -18,9 +18,10 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from gossip_hvd.analysis.costs import Job, Speeds
+from gossip_hvd.analysis.costs.job import Job
 from gossip_hvd.analysis.costs.loads import load_of
 from gossip_hvd.analysis.costs.prediction import beat_of
+from gossip_hvd.analysis.costs.speeds import Speeds
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.methods.plan import Round
 
