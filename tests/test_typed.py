@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from gossip_hvd import __version__
-from gossip_hvd.buffer.compiled import cache_folder
 from gossip_hvd.cli import main
 from gossip_hvd.commands.arguments import megabytes, milliseconds
 from gossip_hvd.errors import ConfigError
@@ -174,11 +173,6 @@ def test_a_service_of_our_name_is_no_misspelt_setting() -> None:
     refuse_unknown({"KUBERNETES_SERVICE_HOST": "a", **service})
     with pytest.raises(ConfigError, match="SERVICE_HOST"):
         refuse_unknown(service)
-
-
-def test_a_relative_cache_folder_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", "cache")
-    assert cache_folder() == Path.home() / ".cache" / "gossip_hvd"
 
 
 def test_the_version(capsys: pytest.CaptureFixture[str]) -> None:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-import os
 from functools import cache
-from pathlib import Path
 
 from gossip_hvd.buffer.library_file import PACKAGE, library_path
 from gossip_hvd.errors import ConfigError
@@ -26,9 +24,3 @@ def library() -> ctypes.CDLL:
             f"for another system. In the clone of gossip_hvd, run `make setup`, or "
             f"`pip install -e .` if you do not use make. ({error})"
         ) from None
-
-
-def cache_folder() -> Path:
-    """Where this package keeps files for the user."""
-    given = os.environ.get("XDG_CACHE_HOME", "")  # Its standard says to ignore a relative one.
-    return (Path(given) if os.path.isabs(given) else Path.home() / ".cache") / "gossip_hvd"

@@ -313,3 +313,9 @@ def test_launch_keeps_its_secret_in_a_private_file(tmp_path, monkeypatch) -> Non
     assert (launch_secret(), stat.S_IMODE(file.stat().st_mode)) == (secret, 0o600)
     os.chmod(file, 0o644)
     assert launch_secret() != secret
+
+
+def test_launch_ignores_a_relative_cache_folder(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", "cache")
+    monkeypatch.setenv("HOME", f"{tmp_path}")
+    assert launch_secret() == (tmp_path / ".cache/gossip_hvd/launch-secret").read_text().strip()
