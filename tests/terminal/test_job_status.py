@@ -158,3 +158,12 @@ def test_no_line_is_glued_to_a_progress_bar(monkeypatch):
         "gossip_hvd: logged",
     ]
     assert lines[1].startswith("\rbar"), "it is drawn again"
+
+
+def test_a_message_does_not_choose_the_start_method_of_multiprocessing(monkeypatch):
+    """tqdm's lock does, when it is made; the program's ``set_start_method`` would then raise."""
+    tqdm = pytest.importorskip("tqdm").tqdm
+    monkeypatch.delattr(tqdm, "_lock", raising=False)
+    messages.warn("topic", "logged")
+    messages.show("said")
+    assert not hasattr(tqdm, "_lock")
