@@ -61,7 +61,7 @@ def test_many_peers_at_once_agree_as_fast_as_one_by_one(method: Any, monkeypatch
         (f"{PLAN} --nodes 1000000", "to 100000"),
         (f"{PLAN} --local 1000000", "to 1024"),
         (f"{PLAN} --nodes 20000 --segments 10000", "limit is 2,000,000"),
-        ("plan --rounds 1000000", "limit is 10,000"),
+        ("peers --rounds 1000000", "limit is 10,000"),
         ("peers --method allreduce --nodes 5000", "limit is 1,000,000"),
         ("peers --method gossip_diloco --nodes 2000 --rounds 30", "limit is 1,000,000"),
         ("peers --nodes 1000000", "limit is 10,000"),
