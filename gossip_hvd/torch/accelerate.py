@@ -2,11 +2,11 @@
 
     gossip = attach(accelerator, model, optimizer, recipe="sparse")       # after prepare
 
-``GossipAccelerator`` is the class of earlier releases, for ``horovodrun`` and ``launch``.
+Under ``horovodrun``, ``mpirun`` or ``launch``, call ``hvd.init()`` and ``init_process_group()``
+of ``gossip_hvd.torch.distributed`` before you create the ``Accelerator``.
 """
 
 from gossip_hvd.torch.trainers.accelerate.attaching import attach
 from gossip_hvd.torch.trainers.accelerate.data import MachineSampler, endless, prepare_divided
-from gossip_hvd.torch.trainers.accelerate.older_class import GossipAccelerator
 
-__all__ = ["GossipAccelerator", "MachineSampler", "attach", "endless", "prepare_divided"]
+__all__ = ["MachineSampler", "attach", "endless", "prepare_divided"]

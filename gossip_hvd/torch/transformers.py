@@ -2,15 +2,10 @@
 
     trainer = attach(SFTTrainer(model, args=args, train_dataset=data), recipe="sparse")
 
-``attach`` is all that a script needs. The classes are those of earlier releases.
+Under ``horovodrun``, ``mpirun`` or ``launch``, call ``hvd.init()`` and ``init_process_group()``
+of ``gossip_hvd.torch.distributed`` before you create the trainer's arguments.
 """
 
-from gossip_hvd.torch.trainers.hugging_face.older_classes import (
-    GlobalDataMixin,
-    GossipCallback,
-    Trainer,
-    TrainingArguments,
-)
 from gossip_hvd.torch.trainers.hugging_face.trainer import attach
 
-__all__ = ["GlobalDataMixin", "GossipCallback", "Trainer", "TrainingArguments", "attach"]
+__all__ = ["attach"]

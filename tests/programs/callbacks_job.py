@@ -33,7 +33,7 @@ from gossip_hvd.analysis.simulation.optimizers import Adam
 from gossip_hvd.methods import Crossover
 from gossip_hvd.simulate import DriftCorrection, VectorSimulation
 from gossip_hvd.torch import accelerate, ddp, lightning
-from gossip_hvd.torch.transformers import GossipCallback
+from gossip_hvd.torch.transformers import attach
 
 warnings.simplefilter("ignore")
 FOLDER = Path(sys.argv[1])
@@ -82,7 +82,7 @@ def assert_saved(model: Any, state: dict[str, torch.Tensor]) -> None:
 
 
 def hugging_face() -> None:
-    def trained(name: str, *callbacks: Any, resume: str | None = None) -> Any:
+    def trained(name: str, *callbacks: Any, resume: str | None = None, **options: Any) -> Any:
         args = transformers.Seq2SeqTrainingArguments(
             f"{FOLDER / name}",
             max_steps=4,
@@ -95,9 +95,12 @@ def hugging_face() -> None:
             use_cpu=True,
             disable_tqdm=True,
             report_to="none",
+            ddp_broadcast_buffers=False if name == "own buffers" else None,
         )
         samples = [{"rows": row} for row in ROWS]
         trainer = transformers.Seq2SeqTrainer(Net(), args, None, samples, callbacks=[*callbacks])
+        if name != "ddp":
+            attach(trainer, **options)
         if name == "evaluated":  # Then Accelerate may leave out the wrapper.
             trainer.evaluate(samples)
         trainer.train(resume)
@@ -105,12 +108,14 @@ def hugging_face() -> None:
         return trainer
 
     control = trained("ddp")
-    whole = trained("whole", GossipCallback(method="crossover"))
-    resumed = trained("resumed", GossipCallback(), resume=f"{FOLDER}/whole/checkpoint-2")
-    for one in (whole, resumed, trained("evaluated", GossipCallback())):
+    whole = trained("whole", method="crossover")
+    resumed = trained("resumed", resume=f"{FOLDER}/whole/checkpoint-2")
+    for one in (whole, resumed, trained("evaluated")):
         assert one.optimizer.optimizer.gossip.round == 4, "one exchange a step"
         torch.testing.assert_close(weights(one.model), weights(control.model))
-    delayed, saved = trained("delayed", GossipCallback(timing="delayed")), Net()
+    resumed.train()
+    assert resumed.optimizer.optimizer.gossip.round == 8
+    delayed, saved = trained("delayed", timing="delayed"), Net()
     delayed._load_from_checkpoint(f"{FOLDER}/delayed/checkpoint-4", saved)
     assert_saved(delayed.model, saved.state_dict())
     assert not torch.allclose(weights(delayed.model), weights(control.model))
@@ -119,16 +124,30 @@ def hugging_face() -> None:
         def on_step_end(self, args, state, control, **_):
             control.should_save = True
 
-    for order in (1, -1):  # What is saved is the merged model, whichever callback comes first.
-        trained(f"order{order}", *[Saving(), GossipCallback(timing="delayed")][::order])
-    saved = [(FOLDER / f"order{order}/checkpoint-3/model.safetensors") for order in (1, -1)]
-    assert saved[0].read_bytes() == saved[1].read_bytes()
+        def on_save(self, args, state, control, model, **_):
+            mine = weights(model).tolist()
+            assert of_all_ranks(mine) == [mine, mine], "a callback's checkpoint is merged too"
+
+    trained("saving", Saving(), timing="delayed")
+    assert (FOLDER / "saving/checkpoint-3").is_dir()
+
+    class Buffers(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, model, **_):
+            if state.global_step == 4:
+                rank = dist.get_rank()
+                model.register_buffer("codes", torch.tensor(1.0 + rank))
+                model.register_buffer("running_mean", torch.tensor(1.0 * rank))
+                model.register_buffer("cache", torch.ones(3 + rank), persistent=False)
+
+    for name, codes in (("own buffers", [1, 2]), ("copied buffers", [1, 1])):
+        model = trained(name, Buffers()).model
+        assert of_all_ranks(model.codes) == codes
+        assert (model.running_mean, len(model.cache)) == (0.5, 3 + dist.get_rank())
 
     # Under one torchrun too, a rank that has a checkpoint gives it to one that has none.
     own = f"{FOLDER}/whole/checkpoint-2" if dist.get_rank() else None
-    torch.testing.assert_close(
-        weights(trained("one disk", GossipCallback(), resume=own).model), weights(control.model)
-    )
+    one_disk = trained("one disk", resume=own)
+    torch.testing.assert_close(weights(one_disk.model), weights(control.model))
 
 
 def with_lightning() -> None:
@@ -266,8 +285,8 @@ def drift_correction_acts_everywhere() -> None:
             disable_tqdm=True,
             report_to="none",
         )
-        samples, callbacks = [{"labels": row} for row in ROWS], [GossipCallback(**options)]
-        transformers.Trainer(module, args, None, samples, callbacks=callbacks).train()
+        samples = [{"labels": row} for row in ROWS]
+        attach(transformers.Trainer(module, args, None, samples), **options).train()
 
     def by_lightning(module: GivenGradients) -> None:
         pl.Trainer(
@@ -325,8 +344,7 @@ def evaluations_leave_the_sparse_recipe_alone() -> None:
             report_to="none",
         )
         samples, model = [{"labels": row} for row in rows], Linear()
-        callbacks = [GossipCallback(**options)]
-        transformers.Trainer(model, args, None, samples, samples[:2], callbacks=callbacks).train()
+        attach(transformers.Trainer(model, args, None, samples, samples[:2]), **options).train()
         return weights(model)
 
     def by_lightning(every: int) -> torch.Tensor:

@@ -22,10 +22,7 @@ class Net(torch.nn.Linear):
 def with_transformers(net):
     import transformers
 
-    from gossip_hvd.torch.transformers import GlobalDataMixin, GossipCallback
-
-    class Trainer(GlobalDataMixin, transformers.Trainer):
-        pass
+    from gossip_hvd.torch.transformers import attach
 
     args = transformers.TrainingArguments(
         "out",
@@ -36,7 +33,7 @@ def with_transformers(net):
         report_to=[],
         disable_tqdm=True,
     )
-    Trainer(net, args, train_dataset=data, callbacks=[GossipCallback()]).train()
+    attach(transformers.Trainer(net, args, train_dataset=data)).train()
 
 
 def with_lightning(net):

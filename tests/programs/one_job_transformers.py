@@ -6,7 +6,7 @@ import one_job as job
 import transformers
 from one_job_torch import DATA, Net, optimizer_and_schedule
 
-from gossip_hvd.torch.transformers import GlobalDataMixin, GossipCallback, attach
+from gossip_hvd.torch.transformers import attach
 
 
 class Reporting(transformers.TrainerCallback):
@@ -50,14 +50,9 @@ class Trainer(transformers.Trainer):
         return None, None, None
 
 
-class Mixed(GlobalDataMixin, Trainer):
-    pass
-
-
 net = Net()
 net.main_input_name, optimizers = "row", optimizer_and_schedule(net)
-way = job.OPTIONS.get("way", "attach")  # or "callback", "late callback" or "mixin"
-callbacks = [GossipCallback(**job.OPTIONS["gossip"])] * (way == "callback") + [Reporting()]
+callbacks = [Reporting()]
 callbacks += [transformers.EarlyStoppingCallback(2)] * ("scores" in job.OPTIONS)
 args = transformers.TrainingArguments(
     "saved",
@@ -76,11 +71,7 @@ args = transformers.TrainingArguments(
 )
 data = DATA[slice(*job.OPTIONS.get("rows", [None]))]
 given = {"train_dataset": data, "eval_dataset": DATA[:2], "optimizers": optimizers}
-trainer = (Mixed if way == "mixin" else Trainer)(net, args, callbacks=callbacks, **given)
-if way == "attach":
-    attach(trainer, **job.OPTIONS["gossip"])
-elif way == "late callback":
-    trainer.add_callback(GossipCallback(**job.OPTIONS["gossip"]))
+trainer = attach(Trainer(net, args, callbacks=callbacks, **given), **job.OPTIONS["gossip"])
 trainer.train(job.OPTIONS.get("resume", any(Path("saved").glob("checkpoint-*"))))
 job.say("best", checkpoint=trainer.state.best_model_checkpoint, head=net.head.weight.sum().item())
 net.ends()

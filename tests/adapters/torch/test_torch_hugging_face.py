@@ -23,7 +23,7 @@ BEST = {
 @pytest.mark.release
 def test_the_best_checkpoint_and_early_stopping_follow_one_metric(tmp_path):
     with Job("transformers", tmp_path) as job:
-        common = {"arguments": BEST, "way": "callback"}
+        common = {"arguments": BEST}
         a, b = job.run_both(common, {"scores": [1, 3, 2, 2, 2]}, {"scores": [1, 2, 3, 4, 5]})
         assert_one_model(a, b)
     assert steps_of(a)[-1] == 15
@@ -75,27 +75,6 @@ def test_machines_with_data_of_their_own_read_all_of_it(tmp_path):
     assert "Each machine reads all of its own training data" in a.text
     assert steps_of(a, "saved") == steps_of(b, "saved")
     assert len(steps_of(a, "saved")) > 1
-
-
-@pytest.mark.extended
-def test_the_mixin_alone_trains_one_model(tmp_path):
-    with Job("transformers", tmp_path) as job:
-        a, b = job.run_both({"steps": 12, "way": "mixin"})
-        assert_one_model(a, b)
-    assert sorted(rows_of(a, range(12)) + rows_of(b, range(12))) == ALL_ROWS
-    assert "has GlobalDataMixin but no GossipCallback" in a.text
-
-
-@pytest.mark.release
-def test_a_callback_that_comes_late_trains_but_replaces_no_trained_weights(tmp_path):
-    common = {"steps": 9, "way": "late callback"}
-    with Job("transformers", tmp_path) as job:
-        assert_one_model(*job.run_both(common))
-    shutil.rmtree(tmp_path / "a" / "saved")
-    with Job("transformers", tmp_path) as job:
-        a, b = job.run_both(common | {"steps": 12})
-        assert "Replace add_callback by attach" in a.ends(well=False).text
-        assert steps_of(b.ends()) == [9, 10, 11]
 
 
 @pytest.mark.release

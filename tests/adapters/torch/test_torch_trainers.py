@@ -47,27 +47,6 @@ def test_lightnings_guides(package: str) -> None:
 
 
 @pytest.mark.release
-def test_accelerates_guides() -> None:
-    if importlib.util.find_spec("accelerate") is None:
-        pytest.skip("accelerate is not installed")
-    done = launch(PROGRAMS / "accelerate_uses.py", 2, limit=240)
-    assert done.code == 0, done.text
-    assert "all passed" in done.out
-
-
-@pytest.mark.release
-def test_hugging_faces_trainer(tmp_path: Path) -> None:
-    if importlib.util.find_spec("transformers") is None:
-        pytest.skip("transformers is not installed")
-    program = PROGRAMS / "transformers_job.py"
-    environ = {"GOSSIP_HVD_NODE_SIZE": "1", **with_packages("transformers")}
-    environ["GOSSIP_TESTS_HIDDEN"] += " tensorflow"  # Transformers 4 would import it.
-    done = launch(program, 2, f"{tmp_path}", limit=120, environ=environ)
-    assert done.code == 0, done.text
-    assert done.out.count("all passed") == 2
-
-
-@pytest.mark.release
 @pytest.mark.parametrize("launcher", ["torchrun", "mpirun"])
 def test_callbacks_give_what_ddp_gives(launcher: str, tmp_path: Path) -> None:
     if not all(map(importlib.util.find_spec, ("transformers", "lightning"))):
@@ -84,14 +63,18 @@ def test_callbacks_give_what_ddp_gives(launcher: str, tmp_path: Path) -> None:
 
 LOSING = """
 import os, signal, torch
-from accelerate import utils
+from accelerate import Accelerator, utils
 import gossip_hvd.torch as hvd
-from gossip_hvd.torch.accelerate import GossipAccelerator
+from gossip_hvd.torch.accelerate import attach
+from gossip_hvd.torch.distributed import init_process_group
 
-handler = utils.DistributedDataParallelKwargs(find_unused_parameters=True)
-accelerator = GossipAccelerator(cpu=True, kwargs_handlers=[handler])
+hvd.init()
+sizes = []
+init_process_group(on_resize=lambda: sizes.append(torch.distributed.get_world_size()))
+accelerator = Accelerator(cpu=True)
 model = torch.nn.Linear(3, 2)
 model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+attach(accelerator, model, optimizer)
 for step in range(6):
     if step == 2 and os.environ["GOSSIP_HVD_NODE"] == "0":
         os.kill(os.getpid(), signal.SIGKILL)
@@ -99,8 +82,8 @@ for step in range(6):
     accelerator.backward(model(torch.ones(1, 3)).sum())
     optimizer.step()
     assert utils.reduce(torch.ones(1), "mean").item() == 1
-    assert accelerator.num_processes == torch.distributed.get_world_size() == hvd.size()
 accelerator.wait_for_everyone()
+assert sizes == [2] == [accelerator.num_processes]
 accelerator.on_main_process(print)("ranks", utils.gather_object([accelerator.process_index]))
 """
 
@@ -110,6 +93,99 @@ def test_accelerate_follows_a_job_that_loses_a_node() -> None:
     if importlib.util.find_spec("accelerate") is None:
         pytest.skip("accelerate is not installed")
     assert train(["-c", LOSING], limit=120).out.splitlines() == ["ranks [0, 1]"]
+
+
+TRAINER_LOSING = """
+import os, signal, sys, torch, transformers
+import gossip_hvd.torch as hvd
+from gossip_hvd.torch.distributed import init_process_group
+from gossip_hvd.torch.transformers import attach
+
+hvd.init()
+init_process_group()
+seen = []
+
+
+class Net(torch.nn.Linear):
+    def forward(self, row):
+        if len(seen) == 2 and os.environ["GOSSIP_HVD_NODE"] == sys.argv[2]:
+            os.kill(os.getpid(), signal.SIGKILL)
+        seen.extend(row.tolist() if self.training else ())
+        return {"loss": super().forward(row[:, None]).square().mean()}
+
+
+args = transformers.TrainingArguments(
+    sys.argv[1], max_steps=8, per_device_train_batch_size=1, save_steps=4, logging_steps=4,
+    eval_strategy="steps", prediction_loss_only=True, label_names=["row"],
+    use_cpu=True, disable_tqdm=True, report_to="none",
+)
+net, rows = Net(1, 1), [{"row": torch.tensor(i / 24)} for i in range(24)]
+attach(transformers.Trainer(net, args, train_dataset=rows, eval_dataset=rows)).train()
+(first, of_first), (second, of_second) = hvd.allgather_object((net.weight.item(), seen))
+assert first == second and len({*of_first, *of_second}) == 16
+print("all passed")
+"""
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("lost", ["0", "1"])
+def test_hugging_faces_trainer_follows_a_job_that_loses_a_node(lost: str, tmp_path: Path) -> None:
+    if importlib.util.find_spec("transformers") is None:
+        pytest.skip("transformers is not installed")
+    environ = with_packages("transformers")
+    environ["GOSSIP_TESTS_HIDDEN"] += " tensorflow"
+    done = train(["-c", TRAINER_LOSING, f"{tmp_path}", lost], limit=120, environ=environ)
+    assert done.out.count("all passed") == 2
+    assert (tmp_path / "checkpoint-8" / "model.safetensors").is_file()
+
+
+LIGHTNING_LOSING = """
+import os, signal, sys, torch
+import lightning.pytorch as pl
+import gossip_hvd.torch as hvd
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.torch.distributed import init_process_group
+from gossip_hvd.torch.lightning import GossipCallback, GossipStrategy
+
+
+class Model(pl.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = torch.nn.Linear(1, 1)
+
+    def training_step(self, batch, index):
+        if index == 2 and os.environ["GOSSIP_HVD_NODE"] == "0":
+            os.kill(os.getpid(), signal.SIGKILL)
+        return self.net(batch).square().mean()
+
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters(), 0.1)
+
+
+def fit(*callbacks, **how):
+    pl.Trainer(
+        accelerator="cpu", devices=1, max_epochs=2, logger=False, enable_progress_bar=False,
+        callbacks=[*callbacks, pl.callbacks.ModelCheckpoint(sys.argv[1], "{epoch}")], **how,
+    ).fit(Model(), torch.utils.data.DataLoader(torch.rand(18, 1)))
+
+
+hvd.init()
+init_process_group()
+try:
+    fit(GossipCallback(), strategy="ddp", num_nodes=hvd.size())
+except ConfigError as error:
+    print(error, flush=True)
+fit(strategy=GossipStrategy())
+"""
+
+
+@pytest.mark.release
+def test_under_launch_lightning_needs_the_strategy_and_a_survivor_saves(tmp_path: Path) -> None:
+    if importlib.util.find_spec("lightning") is None:
+        pytest.skip("lightning is not installed")
+    done = train(["-c", LIGHTNING_LOSING, f"{tmp_path}"], limit=120)
+    assert done.out.count("Lightning numbers the job's ranks [0, 0, 0]") == 3
+    assert [path.name for path in tmp_path.iterdir()] == ["epoch=1.ckpt"]
 
 
 SYNCED = """

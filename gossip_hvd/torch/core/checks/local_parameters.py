@@ -88,11 +88,8 @@ def local_among(named: Tensors, replicas: Iterable[torch.Tensor]) -> dict[str, t
     return {name: p for name, p in others.items() if p in local}
 
 
-def all_optimizers() -> list[torch.optim.Optimizer]:
-    """It takes a moment; PyTorch keeps no list of them."""
-    return [one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer)]
-
-
 def _in_any_optimizer() -> set[torch.Tensor]:
-    groups = (group for one in all_optimizers() for group in vars(one).get("param_groups", ()))
+    """It takes a moment; PyTorch keeps no list of optimizers."""
+    optimizers = [one for one in gc.get_objects() if issubclass(type(one), torch.optim.Optimizer)]
+    groups = (group for one in optimizers for group in vars(one).get("param_groups", ()))
     return {p for group in groups for p in group["params"]}

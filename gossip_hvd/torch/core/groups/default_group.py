@@ -75,8 +75,8 @@ def init_process_group(on_resize: Callable[[], None] | None = None) -> None:
         )
     if current.world.size > 1:  # Not without a group: then Accelerate would try to make one.
         _export(current, {"LOCAL_RANK": current.world.local_rank})
-    if on_resize is not None and hasattr(dist.group.WORLD, "on_resize"):
-        dist.group.WORLD.on_resize = on_resize
+    if on_resize is not None and hasattr(dist.group.WORLD, "resize_hooks"):
+        dist.group.WORLD.resize_hooks["program"] = on_resize
 
 
 def export_ranks(current: Session) -> None:
@@ -107,6 +107,8 @@ def _start(current: Session) -> None:
                 where="rank_0",
             )
         fault_tolerant.start()
+        # On several hosts Accelerate insists on an address, also if there is a group.
+        _export(current, {"MASTER_ADDR": environ.get("MASTER_ADDR", "localhost")})
         return
     found = dict(zip(("MASTER_ADDR", "MASTER_PORT", "GLOO_SOCKET_IFNAME"), route, strict=True))
     _export(

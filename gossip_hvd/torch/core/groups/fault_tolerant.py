@@ -66,7 +66,7 @@ class JobGroup(ProcessGroup):  # type: ignore[misc]
     def __init__(self, members: ProcessSet = global_process_set) -> None:
         self._members = members
         super().__init__(self.rank(), self.size())
-        self.on_resize: Callable[[], None] = lambda: None
+        self.resize_hooks: dict[str, Callable[[], None]] = {}
         self._size, self._thread = self.size(), threading.current_thread()
         self._sets: dict[tuple[int, ...], ProcessSet] = {}
 
@@ -237,7 +237,8 @@ class JobGroup(ProcessGroup):  # type: ignore[misc]
     def _follow_resize(self) -> None:
         if self._size != self.size():
             self._size = self.size()
-            self.on_resize()
+            for hook in self.resize_hooks.values():
+                hook()
 
 
 class _NoStore(Store):  # type: ignore[misc]

@@ -22,6 +22,7 @@ from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.torch.core.step.events import trainings
 from gossip_hvd.torch.trainers.accelerate.data import require_equal_batches
+from gossip_hvd.torch.trainers.accelerate.ranks import follow_job_size
 from gossip_hvd.torch.trainers.accelerate.schedule import RepeatedSchedule
 
 
@@ -63,6 +64,7 @@ def attach(accelerator: Accelerator, model: Any, optimizer: Any, **options: Any)
     if session.current().own_job:
         require_equal_batches(accelerator)
     follow_accumulation(accelerator)
+    follow_job_size()
     gossip._more_parts = partial(_parts_of, weakref.proxy(accelerator))
     file = f"gossip_round_{known[0] if known else 'plain'}.txt"
     _follow_checkpoints(accelerator, plain(optimizer), file)
@@ -72,7 +74,7 @@ def attach(accelerator: Accelerator, model: Any, optimizer: Any, **options: Any)
 
 
 @contextmanager
-def without_exchange(model: Any) -> Iterator[None]:
+def _without_exchange(model: Any) -> Iterator[None]:
     """Within it, the optimizers of this model accumulate gradients, and start no round."""
     own = {*model.parameters()} if isinstance(model, torch.nn.Module) else None
     with ExitStack() as stack:
@@ -89,7 +91,7 @@ def follow_accumulation(accelerator: Any) -> None:
 
         @contextmanager
         def no_sync(model: Any) -> Iterator[None]:
-            with cast(Any, own())(model), without_exchange(model):
+            with cast(Any, own())(model), _without_exchange(model):
                 yield
 
         accelerator.no_sync = no_sync

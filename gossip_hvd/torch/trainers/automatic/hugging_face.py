@@ -47,7 +47,8 @@ def adopt(trainer: Any) -> None:
     """Prepare a trainer that has just been made. It meets the others only if it trains."""
     if current_task() and not isinstance(trainer, _UnderRun):
         require_supported_version()
-        kind: type = type(extend(trainer))
+        task = current_task()  # A later ``attach`` of the script replaces this setup.
+        kind: type = type(extend(trainer, Setup(task["options"], task["data"])))
         trainer.__class__ = _subclass_of(kind)
 
 
@@ -76,25 +77,21 @@ _Trainer: Any = object
 
 
 class _UnderRun(_Trainer):  # type: ignore[misc]
-    """Supplies the options of ``run`` unless the script has its own, and resumes by itself."""
+    """Shows the training on the screen of ``run``, and resumes by itself."""
 
     _gossip_first_step = 0
     _gossip_last_step: int | None = None
 
-    def _find_setup(self) -> Setup:
-        return super()._find_setup() or _setup_of_run()
-
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Train, from the last checkpoint if an earlier start was cut short."""
-        setup = self._find_setup()
-        self._start_job(setup)
+        self._start_job()
         output = self.args.output_dir
         training = Training(output, _settings_of(self))
         checkpoint = begin_training(
             training, self.model, complete_checkpoints, resume_from_checkpoint, [output]
         )
         self._gossip_last_step = training.last_step
-        with shown_on_screen(self, dict(setup.options)):
+        with shown_on_screen(self, dict(self._gossip_setup.options)):
             result = super().train(checkpoint, *args, **kwargs)
         training.end(self._gossip_first_step, self.state.global_step)
         return result
@@ -120,11 +117,6 @@ class _UnderRun(_Trainer):  # type: ignore[misc]
             "each machine by itself or with a shared storage of Optuna. Then give the best values "
             "to a program under run."
         )
-
-
-@cache
-def _setup_of_run() -> Setup:
-    return Setup(current_task()["options"], current_task()["data"])
 
 
 def _settings_of(trainer: Any) -> dict[str, object]:

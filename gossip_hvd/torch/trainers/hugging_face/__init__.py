@@ -7,5 +7,4 @@
 - ``speeds.py`` gives a slower machine fewer samples in a step.
 - ``resuming.py`` lets the trainer go on at another machine's step.
 - ``logs.py`` makes the trainer log once for the job, with the numbers of all machines.
-- ``older_classes.py`` has the classes of earlier releases, which use the same code.
 """

@@ -154,7 +154,6 @@ class TrainingData(JobData):
     Args:
         trainer: this rank's.
         data: ``"shared"``, ``"own"`` or ``"auto"``; see ``attach``.
-        divides_streams: whether ``"auto"`` takes a data set without a length for a shared one.
 
     Attributes:
         is_shared: whether the machines divide one data set.
@@ -164,7 +163,7 @@ class TrainingData(JobData):
         ConfigError: on every rank, if shared data differ in length.
     """
 
-    def __init__(self, trainer: Any, data: str, divides_streams: bool) -> None:
+    def __init__(self, trainer: Any, data: str) -> None:
         args = trainer.args
         self._kind = data
         self._batching = TrainerBatching(trainer)
@@ -179,10 +178,7 @@ class TrainingData(JobData):
         super().__init__(trainer, mine)
         every = self._every
         fingerprints = [one["fingerprint"] for one in every]
-        is_stream = fingerprints[0]["length"] is None
         self.is_shared = is_shared(data, fingerprints, 'attach(trainer, data="own")')
-        if data == "auto" and is_stream and not divides_streams:
-            self.is_shared = False
         if self.is_shared:
             self._require_fit(mine)
         self._is_even = not any(

@@ -2,7 +2,7 @@
 
 A training takes this course:
 
-    begin                   attach gossip; all machines take the state of the furthest one
+    _begin                  attach gossip; all machines take the state of the furthest one
     for each epoch:
         _begin_epoch        the data take the epoch's order
         for each step:
@@ -32,6 +32,7 @@ from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.torch.core.model.averaging import average_parameters
 from gossip_hvd.torch.core.model.buffers import broadcast_model
 from gossip_hvd.torch.trainers.accelerate.attaching import follow_accumulation, plain
+from gossip_hvd.torch.trainers.accelerate.ranks import follow_job_size
 from gossip_hvd.torch.trainers.final_model import keep_one_model
 from gossip_hvd.torch.trainers.hugging_face.data import JobData
 from gossip_hvd.torch.trainers.hugging_face.logs import TrainerLogs
@@ -131,11 +132,11 @@ class TrainerRun:
 
     def _begin_training(self) -> None:
         if not self._has_begun:
-            self.begin()
+            self._begin()
         if self._data is not None:
             self._logs = TrainerLogs(self._trainer, self._data)
 
-    def begin(self) -> None:
+    def _begin(self) -> None:
         """Attach gossip, and take up the state of the furthest machine or of the running job.
 
         Raises:
@@ -148,6 +149,7 @@ class TrainerRun:
             options = {**self._options, "same_batch": same_batch}
             ddp.attach(trainer.model_wrapped, optimizer, **options)
             follow_accumulation(trainer.accelerator)
+        follow_job_size()
         sample_weight_of(session.current()).offers_same_batch = self._data is not None
         if self._data is None:
             sample_weight_of(

@@ -7,7 +7,7 @@ other callbacks. So the trainer gets a subclass of its own class, which override
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import cache
 from inspect import signature
 from typing import Any, Literal, TypeVar, cast, get_args
@@ -53,12 +53,10 @@ class Setup:
     Attributes:
         options: those of ``ddp.attach``.
         data: see ``attach``.
-        divides_streams: whether ``"auto"`` takes a data set without a length for a shared one.
     """
 
-    options: Mapping[str, Any] = field(default_factory=dict)
-    data: Data = "auto"
-    divides_streams: bool = True
+    options: Mapping[str, Any]
+    data: Data
 
 
 def attach(trainer: T, *, data: Data = "auto", same_batch: bool | None = None, **options: Any) -> T:
@@ -93,18 +91,17 @@ def attach(trainer: T, *, data: Data = "auto", same_batch: bool | None = None, *
         raise ConfigError(f"attach needs a Trainer of transformers, not {type(trainer).__name__}.")
     if data not in get_args(Data):
         raise unknown("data", data, get_args(Data))
-    extended = extend(trainer)
-    extended._gossip_setup = Setup({**options, "same_batch": same_batch}, data)
-    extended._meet_machines()
+    extend(trainer, Setup({**options, "same_batch": same_batch}, data))._meet_machines()
     return cast(T, trainer)
 
 
-def extend(trainer: Any) -> GossipTrainer:
-    """Give a trainer the methods of ``GossipTrainer``; references to it stay valid."""
+def extend(trainer: Any, setup: Setup) -> GossipTrainer:
+    """Give a trainer the methods of ``GossipTrainer`` and this setup; references stay valid."""
     if not isinstance(trainer, GossipTrainer):
         kind: type = type(trainer)
         trainer.__class__ = _subclass_of(kind)
     extended: GossipTrainer = trainer
+    extended._gossip_setup = setup
     return extended
 
 
@@ -118,24 +115,18 @@ _Trainer: Any = object
 
 
 class GossipTrainer(_Trainer):  # type: ignore[misc]
-    """The first base of a trainer that trains by gossip. Without a ``Setup`` it changes nothing."""
+    """The first base of a trainer that trains by gossip."""
 
-    _gossip_setup: Setup | None = None
+    _gossip_setup: Setup
     _gossip_data: JobData | None = None
     _gossip_run: TrainerRun | None = None
 
-    def _find_setup(self) -> Setup | None:
-        """Return that of ``attach``, or else that of a callback of this library."""
-        callbacks = getattr(getattr(self, "callback_handler", None), "callbacks", ())
-        offered = (getattr(one, "gossip_setup", None) for one in reversed(callbacks))
-        return self._gossip_setup or next(filter(None, offered), None)
-
     def _meet_machines(self) -> None:
         """With ``GOSSIP_HVD_MEET``: start the job, and find out whether the data is shared."""
-        setup = self._find_setup()
-        if setup is None or not setting("MEET"):
+        if not setting("MEET"):
             return
-        self._start_job(setup)
+        setup = self._gossip_setup
+        self._start_job()
         if self.args.world_size > len(session.current().node_ranks):
             return  # Its process group has the ranks of all machines already.
         if self._gossip_data is not None:
@@ -143,33 +134,30 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
         if wants_same_batch(setup.options.get("same_batch")):
             self._gossip_data = SameBatchData(self, setup.data, self._count_items)
         else:
-            self._gossip_data = TrainingData(self, setup.data, setup.divides_streams)
-        if hasattr(self, "state"):
-            self.state.is_world_process_zero = self.is_world_process_zero()
+            self._gossip_data = TrainingData(self, setup.data)
+        self.state.is_world_process_zero = self.is_world_process_zero()
 
-    def _start_job(self, setup: Setup) -> None:
+    def _start_job(self) -> None:
         _require_supported(self)
-        ddp.init(**{name: setup.options[name] for name in OF_INIT if name in setup.options})
-        if wants_same_batch(setup.options.get("same_batch")):
+        options = self._gossip_setup.options
+        ddp.init(**{name: options[name] for name in OF_INIT if name in options})
+        if wants_same_batch(options.get("same_batch")):
             require_own_launch(self.args.world_size)
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Train; a checkpoint need be on one of the machines only."""
-        if (setup := self._find_setup()) is not None:
-            self._start_job(setup)
-            self._meet_machines()
-            if self._gossip_data is not None and self.args.auto_find_batch_size:
-                messages.show(
-                    f"{FIXED_BATCH}. If this batch does not fit, training ends.", where="machine"
-                )
-            resume_from_checkpoint = usable_checkpoint(resume_from_checkpoint, self.args.output_dir)
+        self._start_job()
+        self._meet_machines()
+        if self._gossip_data is not None and self.args.auto_find_batch_size:
+            messages.show(
+                f"{FIXED_BATCH}. If this batch does not fit, training ends.", where="machine"
+            )
+        resume_from_checkpoint = usable_checkpoint(resume_from_checkpoint, self.args.output_dir)
         return super().train(resume_from_checkpoint, *args, **kwargs)
 
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
-        if (setup := self._find_setup()) is None:
-            return super()._inner_training_loop(*args, **kwargs)
         resumed_from = kwargs.get("resume_from_checkpoint")
-        run = TrainerRun(self, setup.options, self._gossip_data, resumed_from)
+        run = TrainerRun(self, self._gossip_setup.options, self._gossip_data, resumed_from)
         self._gossip_run = run
         try:
             try:
@@ -198,7 +186,7 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
         """Return the trainer's own loader, made for this rank's place among all machines."""
         if self._gossip_data is None:
             self._meet_machines()
-        if self._gossip_data is None or self._find_setup() is None:
+        if self._gossip_data is None:
             return super().get_train_dataloader()
         return self._gossip_data.loader(super().get_train_dataloader)
 
