@@ -15,6 +15,7 @@ from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.batches.speeds import require_own_launch, wants_same_batch
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.loop.training_loop import TrainingLoop
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
@@ -90,6 +91,8 @@ class Fit:
             ddp.init(node_size=self._options.get("node_size"), sites=self._options.get("sites"))
         # Whether Lightning's own collectives reach all ranks, and not only those of this machine.
         self._spans_job = self._has_own_strategy or trainer.world_size == ddp.size()
+        if self._spans_job and not (self._has_own_strategy or session.current().own_job):
+            _require_distinct_ranks(trainer)
         self._data = self._new_data()
         self._resuming = Resuming(
             trainer, patches, self._data, self.saved, self._callback.state_key
@@ -218,6 +221,17 @@ class Fit:
         """Leave the trainer as it was."""
         self._accumulating.close()
         self._patches.close()
+
+
+def _require_distinct_ranks(trainer: Any) -> None:
+    """Raise ConfigError on all ranks if Lightning gives several of them the same number."""
+    ranks = gather_values(session.current().world, trainer.global_rank, "Lightning's ranks")
+    if len(set(ranks)) < len(ranks):
+        raise ConfigError(
+            f"Lightning numbers the job's ranks {ranks}, so several would read the same data. It "
+            "does not know the ranks of gossip_hvd launch: there, pass strategy=GossipStrategy(…) "
+            "in place of DDP and the GossipCallback."
+        )
 
 
 def _as_own_state(collect: Callable[[Any], Any], optimizer: Any) -> Any:
