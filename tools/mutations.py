@@ -329,6 +329,19 @@ def first_failure(copy: Path, paths: list[str], workers: str) -> str:
     return failures[0].split()[1] if failures else ""
 
 
+def build_loops(copy: Path) -> None:
+    """Build the C loops from the C files that the copy has now."""
+    command = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
+    subprocess.run(command, cwd=copy, check=True)
+
+
+def rewrite(file: Path, text: str, copy: Path) -> None:
+    """Replace the text of a file in the copy; a C file takes effect only by a build."""
+    file.write_text(text, encoding="utf-8")
+    if file.suffix != ".py":
+        build_loops(copy)
+
+
 def is_caught(name: str, copy: Path, *, only_nearest: bool) -> bool:
     """Put a fault into the copy, run the tests, print the result, and take the fault out again."""
     fault = FAULTS[name]
@@ -336,11 +349,11 @@ def is_caught(name: str, copy: Path, *, only_nearest: bool) -> bool:
     text = file.read_text(encoding="utf-8")
     if text.count(fault.right) != 1:
         sys.exit(f"{name}: {fault.file} no longer has exactly one {fault.right!r}.")
-    file.write_text(text.replace(fault.right, fault.wrong), encoding="utf-8")
+    rewrite(file, text.replace(fault.right, fault.wrong), copy)
     failure = first_failure(copy, [f"tests/{path}" for path in fault.nearest.split()], "0")
     if not (failure or only_nearest):
         failure = first_failure(copy, ["tests"], os.environ.get("WORKERS", "3"))
-    file.write_text(text, encoding="utf-8")
+    rewrite(file, text, copy)
     print(f"{name}: {f'caught by {failure}' if failure else 'SURVIVES'}", flush=True)
     return bool(failure)
 
@@ -355,6 +368,7 @@ def main() -> int:
         parser.error(f"{unknown[0]!r} is none of: {', '.join(FAULTS)}")
     with tempfile.TemporaryDirectory() as folder:
         copy = Path(shutil.copytree(PROJECT, Path(folder, "project"), ignore=LEFT_OUT))
+        build_loops(copy)
         caught = [is_caught(one, copy, only_nearest=given.nearest) for one in given.names or FAULTS]
     print(f"{sum(caught)} of {len(caught)} faults were caught.")
     return int(not all(caught))

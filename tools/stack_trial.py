@@ -183,6 +183,8 @@ class User:
         """The checkout's tests, with the stack's pytest."""
         if tests == "none":
             return ""
+        # These tests import the checkout's package, and a build leaves the C loops there.
+        self.run("loops", "pip", "wheel", "--no-deps", "--wheel-dir", self.folder, PROJECT)
         workers = ("-n", os.environ.get("WORKERS", "3"), "--dist", "loadscope")
         runs = {name: chosen for name, chosen in FEW.items() if name in self.trial.versions}
         counts: Counter[str] = Counter()

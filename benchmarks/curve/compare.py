@@ -64,15 +64,18 @@ TURN_SECONDS = 2.0
 
 
 def package_of(version: str, scratch: Path) -> Path:
-    """Return a folder that holds ``gossip_hvd``: the given folder, or a copy of that commit's."""
+    """Return a folder that holds ``gossip_hvd``: the given folder, or a built copy of a commit."""
     if (Path(version) / "gossip_hvd").is_dir():
         return Path(version).resolve()
-    command = ["git", "-C", str(ROOT), "archive", "--end-of-options", version, "gossip_hvd"]
+    command = ["git", "-C", str(ROOT), "archive", "--end-of-options", version]
     archive = subprocess.run(command, capture_output=True)
     if archive.returncode:
         raise ContenderError(f"{version!r} is neither a checkout nor a commit of gossip_hvd.")
     folder = Path(tempfile.mkdtemp(dir=scratch))
     subprocess.run(["tar", "-x", "-C", str(folder)], input=archive.stdout, check=True)
+    if (folder / "setup.py").exists():
+        build = [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"]
+        subprocess.run(build, cwd=folder, check=True)
     return folder
 
 

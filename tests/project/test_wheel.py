@@ -1,4 +1,4 @@
-"""The wheel of gossip_hvd: its files, its requirements, and a test with an installed Horovod."""
+"""The wheel of gossip_hvd: its build, files and requirements, and training once it is installed."""
 
 from __future__ import annotations
 
@@ -9,17 +9,20 @@ import runpy
 import shutil
 import subprocess
 import sys
+import sysconfig
+import tarfile
 import zipfile
 from pathlib import Path
 from typing import Any
 
 import pytest
 from environment import Environment
-from launch import LEAN, SLOWER
+from launch import LEAN, PROGRAMS, SLOWER
 from packaging.requirements import Requirement
 from test_setup_versions import PROJECT
 
 from gossip_hvd import __version__
+from gossip_hvd.buffer import library_file
 
 pytestmark = pytest.mark.slow
 
@@ -29,27 +32,82 @@ SOURCES = ("pyproject.toml", "setup.py", "README.md", "LICENSE")
 ADDRESS = "https://github.com/owner/name"
 DEPENDENCIES = PROJECT["dependencies"]
 SETTING = "GOSSIP_SOURCE_URL"
+COMPILERS = re.compile(r"(.*-)?(cc|gcc|clang|c89|c99|c\+\+|g\+\+|clang\+\+|as|ld)(-.*)?")
+LIBRARY = library_file.library_path().relative_to(library_file.PACKAGE.parent)
+PIP = (sys.executable, "-m", "pip")
+OFFLINE = ("--no-index", "--no-deps", "--no-build-isolation", "--no-cache-dir")
+
+
+def run(*command: object, cwd: Path, **variables: str) -> subprocess.CompletedProcess[str]:
+    """Run a command that cannot import this checkout; both streams are in ``stdout``."""
+    inherited = {name: v for name, v in os.environ.items() if not name.startswith("PYTHON")}
+    return subprocess.run(
+        [*map(str, command)],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=300 * SLOWER,
+        cwd=cwd,
+        env=inherited | variables,
+    )
+
+
+def output_of(*command: object, cwd: Path, **variables: str) -> str:
+    done = run(*command, cwd=cwd, **variables)
+    assert done.returncode == 0, done.stdout
+    return done.stdout
+
+
+def copy_sources(folder: Path) -> Path:
+    """A copy of the sources in which nothing has been built."""
+    ignored = shutil.ignore_patterns("__pycache__", "loops-*")
+    shutil.copytree(ROOT / "gossip_hvd", folder / "source" / "gossip_hvd", ignore=ignored)
+    for name in SOURCES:
+        shutil.copy(ROOT / name, folder / "source")
+    return folder / "source"
+
+
+def installed(what: object, folder: Path) -> Environment:
+    """A new environment with this package, which has all other packages from this one."""
+    other = Environment(folder / "other")
+    output_of(sys.executable, "-m", "venv", "--without-pip", other.folder, cwd=folder)
+    (other.packages / "borrowed.pth").write_text(f"{HERE.packages}\n", encoding="utf-8")
+    output_of(
+        other.python, "-m", "pip", "install", *OFFLINE, "--ignore-installed", what, cwd=folder
+    )
+    return other
+
+
+@pytest.fixture(scope="module")
+def no_compiler(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The variables of a machine that has all programs of this one but its compilers."""
+    folder = tmp_path_factory.mktemp("programs")
+    files = (file for path in reversed(os.get_exec_path()) for file in Path(path).glob("*"))
+    for name, file in {file.name: file for file in files}.items():
+        if not COMPILERS.fullmatch(name):
+            (folder / name).symlink_to(file.absolute())
+    return {"PATH": f"{folder}", "CC": ""}
 
 
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The wheel, built from a copy of the sources."""
+    """The wheel, from the folder ``source`` beside it, in which earlier builds have left files."""
     folder = tmp_path_factory.mktemp("wheel")
-    ignored = shutil.ignore_patterns("__pycache__")
-    shutil.copytree(ROOT / "gossip_hvd", folder / "source" / "gossip_hvd", ignore=ignored)
-    for name in SOURCES:
-        shutil.copy(ROOT / name, folder / "source")
-    command = [sys.executable, "-m", "pip", "wheel", "--no-deps", "--no-build-isolation"]
-    command += ["--no-cache-dir", "--wheel-dir", f"{folder}", f"{folder / 'source'}"]
-    variables = {**os.environ, SETTING: "https://me:secret@github.com/owner/name.git"}
-    subprocess.run(command, check=True, capture_output=True, env=variables, timeout=180 * SLOWER)
+    source = copy_sources(folder)
+    for build in (source, source / "lib"):
+        (build / LIBRARY).parent.mkdir(parents=True, exist_ok=True)
+        (build / LIBRARY).with_name("loops-00000000.so").touch()
+    (source / "setup.cfg").write_text("[build]\nbuild_lib = lib\n", encoding="utf-8")
+    variables = {SETTING: "https://me:secret@github.com/owner/name.git", "CFLAGS": "-ffast-math"}
+    output_of(*PIP, "wheel", *OFFLINE, source, cwd=folder, **variables)
     (made,) = folder.glob("*.whl")
     return made
 
 
 @pytest.mark.extended
 def test_the_wheel_contains_the_package_and_nothing_else(wheel: Path) -> None:
-    assert wheel.name == f"gossip_hvd-{__version__}-py3-none-any.whl"
+    platform = sysconfig.get_platform().replace("-", "_")
+    assert wheel.name == f"gossip_hvd-{__version__}-py3-none-{platform}.whl"
     names = set(zipfile.ZipFile(wheel).namelist())
     files = (p for p in (ROOT / "gossip_hvd").rglob("*") if p.is_file())
     ours = {f"{p.relative_to(ROOT)}" for p in files if p.parent.name != "__pycache__"}
@@ -113,16 +171,87 @@ def test_no_address_is_made_up(build: dict[str, Any], monkeypatch: pytest.Monkey
         build["source_address"]()
 
 
+@pytest.mark.extended
+def test_a_build_leaves_the_loops_in_the_clone_too(wheel: Path) -> None:
+    """After ``pip install .``, the guide runs ``python -m gossip_hvd`` in the clone."""
+    library = wheel.with_name("source") / LIBRARY
+    assert [*library.parent.glob("loops-*")] == [library]
+
+
+@pytest.mark.extended
+def test_the_source_archive_has_the_c_files_and_no_library(wheel: Path, tmp_path: Path) -> None:
+    program = f"from setuptools.build_meta import build_sdist; build_sdist({str(tmp_path)!r})"
+    output_of(sys.executable, "-c", program, cwd=wheel.with_name("source"))
+    with tarfile.open(*tmp_path.glob("*.tar.gz")) as archive:
+        names = {name.partition("/gossip_hvd/")[2] for name in archive.getnames()}
+    found = {name for name in names if name.endswith((".c", ".h", ".so"))}
+    assert found == {*library_file.SOURCES, library_file.HEADER}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("compiler", "cause"), [("", "none is on PATH"), ("icx -O2", "icx, which CC names, was not")]
+)
+def test_a_build_without_a_compiler_says_what_to_install(
+    no_compiler: dict[str, str], tmp_path: Path, compiler: str, cause: str
+) -> None:
+    variables = no_compiler | {"CC": compiler}
+    done = run(*PIP, "wheel", *OFFLINE, copy_sources(tmp_path), cwd=tmp_path, **variables)
+    assert done.returncode
+    assert f"Building gossip_hvd needs a C compiler, and {cause}" in done.stdout
+    assert "apt-get install gcc" in done.stdout
+    assert "Traceback" not in done.stdout
+
+
+def train(python: Path, folder: Path, **variables: str) -> subprocess.CompletedProcess[str]:
+    """Train on two nodes, from this folder."""
+    pytest.importorskip("torch")
+    script = shutil.copy(PROGRAMS / "installed_training.py", folder)
+    torchrun = "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", 2
+    variables |= {"GOSSIP_HVD_NODE_SIZE": "1", "GLOO_SOCKET_IFNAME": "lo", **LEAN}
+    return run(python, *torchrun, script, cwd=folder, **variables)
+
+
+@pytest.mark.extended
+def test_the_wheel_trains_without_a_compiler(
+    wheel: Path, no_compiler: dict[str, str], tmp_path: Path
+) -> None:
+    other = installed(wheel, tmp_path)
+    done = train(other.python, tmp_path, **no_compiler)
+    assert done.returncode == 0, done.stdout
+    assert f"trained with {other.packages / LIBRARY}" in done.stdout
+
+
 @pytest.mark.release
-def test_the_wheel_works_with_an_installed_horovod(wheel: Path, tmp_path: Path) -> None:
-    """The wheel is installed into an environment that has all other packages from this one."""
-    other = Environment(tmp_path / "other")
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", other.folder], check=True)
-    (other.packages / "borrowed.pth").write_text(f"{HERE.packages}\n", encoding="utf-8")
-    command = [sys.executable, "-m", "pip", "--python", f"{other.python}", "install"]
-    command += ["--no-index", "--no-deps", f"{wheel}"]
-    subprocess.run(command, check=True, capture_output=True, timeout=120 * SLOWER)
-    path = os.pathsep.join(map(str, (other.programs, HERE.programs, os.environ["PATH"])))
+def test_an_installation_from_a_git_url_trains(tmp_path: Path) -> None:
+    source = copy_sources(tmp_path)
+    git = "git", "-c", "user.name=a", "-c", "user.email=a@example.org", "-c", "commit.gpgsign=false"
+    for words in ("init", "add .", "commit --message all"):
+        output_of(*git, *words.split(), cwd=source)
+    other = installed(f"git+{source.as_uri()}", tmp_path)
+    shutil.rmtree(source)
+    done = train(other.python, tmp_path)
+    assert done.returncode == 0, done.stdout
+    assert f"trained with {other.packages / LIBRARY}" in done.stdout
+
+
+@pytest.mark.release
+def test_a_clone_that_was_never_built_needs_the_loops_only_to_train(tmp_path: Path) -> None:
+    source = copy_sources(tmp_path)
+    for command in ("--help", "info"):
+        output_of(sys.executable, "-m", "gossip_hvd", command, cwd=source, **LEAN)
+    done = train(HERE.python, source)
+    assert done.returncode
+    assert f"the C loops in {source / 'gossip_hvd'} have not been built" in done.stdout
+    assert "run `make setup`" in done.stdout
+
+
+@pytest.mark.release
+def test_the_wheel_works_with_an_installed_horovod(
+    wheel: Path, no_compiler: dict[str, str], tmp_path: Path
+) -> None:
+    other = installed(wheel, tmp_path)
+    path = os.pathsep.join(map(str, (other.programs, HERE.programs, no_compiler["PATH"])))
     variables = {name: v for name, v in os.environ.items() if not name.startswith("PYTHON")}
     libraries = HERE.folder / "lib"
     if any(libraries.glob("libmpi.so*")):  # MPI was installed from a wheel

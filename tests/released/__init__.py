@@ -3,7 +3,8 @@
     NAME.tar.xz       checkpoints and the weights one step later, records, an observed run, `bench`
     NAME.auto.tar.xz  checkpoints of method="auto"; 8c80d1a was the first release to have it
 
-To add a release, add its name to ``RELEASES`` and run in ``tests``:
+To add a release, add its name to ``RELEASES``, build the C loops in its checkout by
+``python setup.py build_ext --inplace``, and run in ``tests``:
 
     python -m released NAME CHECKOUT
 """
