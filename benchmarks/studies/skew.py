@@ -19,7 +19,6 @@ RATES = {"AdamW": 2e-3, "SGD": 0.05}
 
 OPTIONS: dict[str, dict[str, Any]] = {
     "sparse": {"recipe": "sparse"},
-    "sparse, version 1": {"recipe": "sparse", "version": 1},
     "accurate": {"recipe": "accurate"},
     "default": {},
     "delayed int8": {"timing": "delayed", "wire_dtype": "int8"},

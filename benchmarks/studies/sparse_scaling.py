@@ -25,9 +25,6 @@ LONGER = 1.5
 ALONE = (1, 2, 4, 8, 16)
 """The multiples of steps that one machine alone takes. Each is a run, as the rate falls to 0."""
 
-EARLIER = "sparse, version 1"
-"""The rule of release 0.3.0."""
-
 
 @dataclass(frozen=True)
 class ScalingStudy:
@@ -41,7 +38,6 @@ class ScalingStudy:
         batch: samples of each node in a step.
         rate: the learning rate of all runs.
         stress: numbers of nodes and multiples of the rate, with which one more seed is run.
-        earlier: the numbers of nodes on which the earlier rule runs too.
     """
 
     title: str
@@ -51,7 +47,6 @@ class ScalingStudy:
     batch: int
     rate: float
     stress: Sequence[tuple[int, float]]
-    earlier: Sequence[int] = (4, 16)
 
     def run(self, key: str) -> Any:
         """Make one run; only this needs PyTorch."""
@@ -66,7 +61,6 @@ class ScalingStudy:
         keys += [key for pair in self._stress_keys() for key in pair]
         rows = [(SPARSE, nodes, one) for nodes in GOALS for one in self._lengths(found, nodes)]
         rows += [(ALLREDUCE, 1, length) for length in ALONE]
-        rows += [(EARLIER, nodes, 1) for nodes in self.earlier]
         keys += [self._key(*row, seed) for row in rows for seed in SEEDS]
         return [key for key in dict.fromkeys(keys) if key not in found]
 
@@ -74,7 +68,7 @@ class ScalingStudy:
         """All-reduce is one node with the batches of all."""
         run = {"task": self.task, "rule": rule, "nodes": 1, "batch": nodes * self.batch}
         if rule != ALLREDUCE:
-            run |= {"rule": SPARSE, "nodes": nodes, "ratio": RATIO, "version": 1 + (rule == SPARSE)}
+            run |= {"rule": SPARSE, "nodes": nodes, "ratio": RATIO, "version": 2}
         steps = round(length * self.steps)
         return json.dumps({**run, "steps": steps, "rate": rate * self.rate, "seed": seed})
 
@@ -142,7 +136,7 @@ class ScalingStudy:
             ("rule", "nodes", "steps", "loss of each seed", "one machine needs", "sparse needs")
         ]
         runs = [(ALLREDUCE, 1, length) for length in ALONE]
-        runs += [(rule, nodes, 1) for rule in (ALLREDUCE, EARLIER) for nodes in GOALS]
+        runs += [(ALLREDUCE, nodes, 1) for nodes in GOALS]
         runs += [(SPARSE, nodes, one) for nodes in GOALS for one in self._lengths(found, nodes)]
         for rule, nodes, length in runs:
             if losses := self._losses(found, rule, nodes, length):
@@ -156,9 +150,7 @@ class ScalingStudy:
     def plot(self, found: Found, path: Path) -> None:
         """Draw each rule's mean loss over the number of nodes."""
         with picture(path) as axes:
-            for rule, colour, marker in zip(
-                (SPARSE, EARLIER, ALLREDUCE), COLOURS, MARKERS, strict=False
-            ):
+            for rule, colour, marker in zip((SPARSE, ALLREDUCE), COLOURS, MARKERS, strict=False):
                 points = [(n, self._mean(found, rule, n)) for n in GOALS]
                 points = [(1, self._mean(found, ALLREDUCE, 1)), *points]
                 nodes, losses = zip(*(p for p in points if not math.isnan(p[1])), strict=True)
@@ -233,5 +225,4 @@ SCALING_PRETRAINED = ScalingStudy(
     batch=8,
     rate=5e-4,
     stress=((2, 4), (4, 4)),
-    earlier=(4,),
 )

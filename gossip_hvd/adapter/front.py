@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -16,7 +16,6 @@ from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.saving.state import plain_state, set_state
 from gossip_hvd.engine.weights.consensus import copy_of_weights, mean_over_nodes, squared_distance
-from gossip_hvd.errors import CheckpointError
 from gossip_hvd.job.agreement import Gatherer, gather_values, require_agreement
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
@@ -31,7 +30,6 @@ class Gossip:
     """
 
     _model: Model
-    _take_layout_of: Callable[[Mapping[str, Any]], bool]
 
     @property
     def method(self) -> Method:
@@ -142,12 +140,7 @@ class Gossip:
             ...     optimizer.gossip.load_state_dict(saved["gossip"])
         """
         model = self._resuming()
-        try:
-            saved = model.session.recovery.agreed_state(state, model.engine)
-        except CheckpointError:  # on all ranks
-            if not self._take_layout_of(state):
-                raise
-            saved = model.session.recovery.agreed_state(state, model.engine)
+        saved = model.session.recovery.agreed_state(state, model.engine, model.earlier_layouts)
         # The exchange in flight belongs to the old weights, not to those that were loaded.
         model.run(model.engine.discard())
         set_state(model.engine, saved)

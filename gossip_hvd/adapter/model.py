@@ -8,7 +8,7 @@ features hear of the events through a ``StepListener``.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
@@ -90,11 +90,13 @@ class Model:
         first_meeting: lets a broadcast take the first round back.
         skipped: rounds that have run without a step since the last step.
         ended: whether its job has been shut down.
+        earlier_layouts: those in which earlier releases have saved the engine's parameters.
     """
 
     _built: Engine | None = None
     _skipped_steps: SkippedSteps | None = None
     ended = False
+    earlier_layouts: Sequence[Layout] = ()
 
     def __init__(
         self,
@@ -260,19 +262,21 @@ class Model:
         layout: Layout,
         memory: Memory,
         support: GossipSupport,
+        earlier_layouts: Sequence[Layout] = (),
         state: Mapping[str, Any] | None = None,
     ) -> None:
         """Make the engine, or a new one for other parameters or for a saved state."""
         support = support._replace(host=self.host.library)
         if state is not None:  # If it is refused, the old engine stays.
             self.session.recovery.agreed_state(
-                state, self.factory.build(layout, memory, support, may_poll=False)
+                state, self.factory.build(layout, memory, support, may_poll=False), earlier_layouts
             )
             self.run(self.engine.discard())
         before = None if self._built is None else self.engine
         if before is not None:
             before.close()
         self._built = self.factory.build(layout, memory, support, before)
+        self.earlier_layouts = earlier_layouts
         if self.options.is_auto_method and not self.steps_later:  # A tape has no state to merge.
             self.engine.replicas.watch(
                 is_broadcast_announced,

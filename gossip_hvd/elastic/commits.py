@@ -24,7 +24,7 @@ from gossip_hvd.checkpoint.serializer import in_common
 from gossip_hvd.elastic.job import STATES, LastingJob
 from gossip_hvd.elastic.state_sender import StateSender
 from gossip_hvd.engine.progress import Steps, drive
-from gossip_hvd.engine.saving.state import fingerprint
+from gossip_hvd.engine.saving.checking import fingerprint
 from gossip_hvd.errors import ConfigError, NoJobError
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.job.agreement import differing_fact

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from gossip_hvd.advice import name_of
+from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.elastic.commits import Joining
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.saving.state import Saved
@@ -54,10 +55,12 @@ class LastingRecovery(Recovery):
         """All nodes start from the mean of the saved replicas."""
         return mean()
 
-    def agreed_state(self, state: Mapping[str, Any], engine: Engine) -> Saved:
+    def agreed_state(
+        self, state: Mapping[str, Any], engine: Engine, earlier_layouts: Sequence[Layout]
+    ) -> Saved:
         """A state belongs to certain nodes, which must all send their parts of it again."""
         self._session.roster.keep_nodes(f"gossip.load_state_dict (unlike {name_of('hvd.restore')})")
-        saved = super().agreed_state(state, engine)
+        saved = super().agreed_state(state, engine, earlier_layouts)
         self.require_reachable(saved.round, engine.reductions)
         return saved
 

@@ -29,7 +29,7 @@ from gossip_hvd.lr_correction.factor import (
     last_measured,
     updated_estimate,
 )
-from gossip_hvd.lr_correction.sample import FORMER_SIZE, NO_SAMPLE
+from gossip_hvd.lr_correction.sample import NO_SAMPLE
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 from gossip_hvd.transport.recorder import Recorder
 
@@ -154,16 +154,14 @@ class SavedFactor(NamedTuple):
         if not (0 <= origin < LARGEST and (factor is None or 1 <= factor < LARGEST)):
             raise CheckpointError(f"the saved lr_correction has {factor=} and {origin=}.")
         saved = take(plain, "sample", np.ndarray)
-        size = saved.size if saved.size in (0, FORMER_SIZE) else len(NO_SAMPLE)
+        size = len(NO_SAMPLE) if saved.size else 0
         sample = as_bytes(saved, size, "lr_correction['sample']").tobytes()
-        own_sample = sample.ljust(len(NO_SAMPLE), b"\0") if sample and is_own else b""
+        own_sample = sample if is_own else b""
         return cls(_saved_estimate(plain, factor) if factor else Estimate(), origin, own_sample)
 
 
 def _saved_estimate(plain: Mapping[str, Any], factor: float) -> Estimate:
-    """Return the estimate of a saved state; version 0.9.0 has saved only the factor."""
-    if "averages" not in plain:
-        return Estimate.of_factor(factor)
+    """Return the estimate of a saved state."""
     averages = take(plain, "averages", list)
     are_numbers = all(isinstance(one, int | float) and 0 <= one < math.inf for one in averages)
     if not (are_numbers and len(averages) == len(Estimate()) - 1 and all(averages[:3])):

@@ -65,7 +65,6 @@ class RankContext:
         sending: limits what it sends at once of what others have requested.
         nan_policy: one of ``applying.NAN_POLICIES``.
         record: the last events.
-        saved_chunk: bytes in memory of the largest chunk, if a resumed job had smaller ones.
         bucket: bytes up to which neighbouring fields share a chunk; 0 for the layout's grains.
             Only for methods that can send predictions; ignored under ``nan_policy="skip"``.
         batch: the most bytes that a fast link gets in one piece; see ``job/batching.py``.
@@ -107,7 +106,6 @@ class RankContext:
     sending: Traffic = field(default_factory=Traffic)
     nan_policy: str = "raise"
     record: Recorder = field(default_factory=Recorder)
-    saved_chunk: int | None = None
     large: int = LARGE
     largest_in_mean: int = LARGEST_MESSAGE
     joins_small: bool = False
@@ -148,7 +146,6 @@ class RankContext:
         stripe = self.largest_in_mean if self.interleaved else None
         counts = ranges.values()
         bucket = 0 if self.nan_policy == "skip" else self.bucket  # It leaves out whole chunks.
-        most = min(most, self.saved_chunk or most)
         in_grains, narrow = self.layout.segment_grid(counts, most), narrow_slots(self.wire_dtype)
         self.rows = RowGrid(self.layout, in_grains.chunks)
         cuts = self.rows.cuts if narrow else ()

@@ -141,15 +141,6 @@ class RoundRunner:
             interleaved=interleaves(self.method),
         )
 
-    def recut(self, saved_chunk: int | None, *, interleaved: bool) -> None:
-        """Use the chunk sizes of a saved state from now on; see ``RankContext``."""
-        before, self.ctx = (
-            self.ctx,
-            self.ctx.recut(saved_chunk=saved_chunk, interleaved=interleaved),
-        )
-        if interleaved != before.interleaved:
-            self.vectors = Vectors.of(self.ctx, self.method, self.timing, self.staleness)
-
     def reconfigure(self, config: ExchangeConfig) -> None:
         """Go on as a job with these options would; all ranks must call, with nothing in flight."""
         delays = config.is_delayed and plain_name(self._given_timing) != DELAYED

@@ -7,9 +7,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.saving.state import Saved, checked
 from gossip_hvd.errors import CheckpointError, ConfigError
@@ -50,12 +50,14 @@ class Recovery:
         """Read what these nodes have saved: this rank's own state, or the mean if nodes differ."""
         return own() if nodes == self._cluster.nodes else mean()
 
-    def agreed_state(self, state: Mapping[str, Any], engine: Engine) -> Saved:
+    def agreed_state(
+        self, state: Mapping[str, Any], engine: Engine, earlier_layouts: Sequence[Layout]
+    ) -> Saved:
         """Return this rank's saved state, or raise CheckpointError on all if one does not fit."""
         what, world = "load_state_dict", self._world
         saved, failure = None, ""
         try:
-            saved = checked(state, engine)
+            saved = checked(state, engine, earlier_layouts)
         except CheckpointError as error:
             failure = str(error)
             if self._has_found_sites:
@@ -70,8 +72,6 @@ class Recovery:
             require_agreement(world, what, {**facts, "the choice of auto": f"{saved.chosen}"})
         except ConfigError as error:
             raise CheckpointError(str(error)) from None
-        if len(set(world.allgather(f"{saved.chunk}".encode(), what))) > 1:
-            saved = replace(saved, chunk=None)  # Some shard is too small to show its old chunks.
         return saved
 
     def commits(self, state: ProgramState, known: Commits) -> Commits:

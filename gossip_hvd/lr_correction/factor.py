@@ -76,11 +76,6 @@ class Estimate(NamedTuple):
     constant: float = 0.0
     inherited: float = 0.0
 
-    @classmethod
-    def of_factor(cls, factor: float) -> Estimate:
-        """Return the estimate that goes on from a factor alone."""
-        return cls(factor, factor**-2, factor**-2, factor**-2)
-
     def among_other_nodes(self) -> Estimate:
         """Return what still holds after nodes are lost or have joined: that a history is own."""
         is_own = not self.inherited if self.factor else self.inherited == KNOWN_AS_OWN

@@ -32,9 +32,6 @@ step; its weight in the mean over tensors; and the exponent p by which it is nor
 ``renewal`` and ``forgetting`` are means over the tensors' ``History``; zero if it is not known.
 ``relative_step`` is from ``relative_step_size``; zero unless ``drift_correction`` limits f."""
 
-FORMER_SIZE = SAMPLE.itemsize - 12
-"""The bytes of a sample in a checkpoint of version 0.9.0, which lacks the last three fields."""
-
 NO_SAMPLE = bytes(SAMPLE.itemsize)
 """The message of a node that has skipped the step, or whose values are not finite."""
 

@@ -92,7 +92,7 @@ def restored(start: S, plain: Mapping[str, Any]) -> S:
 
     Args:
         start: any state of the same method, from ``Method.start``; it has the right classes.
-        plain: the values; they may lack a field whose metadata has ``"optional"``.
+        plain: the values.
 
     Returns:
         The state with these values.
@@ -112,7 +112,7 @@ def restored(start: S, plain: Mapping[str, Any]) -> S:
             return tuple(revive(a, b) for a, b in zip(old, new, strict=True))
         return tuple(new) if isinstance(new, list) else new
 
-    names = [f.name for f in fields(start) if f.name in plain or not f.metadata.get("optional")]
+    names = [f.name for f in fields(start)]
     return replace(start, **{name: revive(getattr(start, name), plain[name]) for name in names})
 
 

@@ -38,23 +38,12 @@ from gossip_hvd.buffer.mixing import Array, accumulator, minus
 from gossip_hvd.methods.contract import RATE, Slots, State
 from gossip_hvd.methods.momentum import History, require_weights
 from gossip_hvd.methods.needs import Needs, union
-from gossip_hvd.methods.over import Over, OverState
+from gossip_hvd.methods.over import Over
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE, WEIGHTS
 from gossip_hvd.methods.registry import registered
 
 START = "qg_start"
 TRACKED = {MOMENTUM: "qg_momentum", VARIANCE: "qg_variance"}
-
-
-@dataclass(frozen=True)
-class QuasiGlobalState(OverState):
-    """Where m̂ and v̂ are between two steps.
-
-    Attributes:
-        in_replicas: True in a job that the first release has begun; the buffers hold m and v then.
-    """
-
-    in_replicas: bool = False
 
 
 @registered
@@ -97,24 +86,19 @@ class QuasiGlobal(History, Over):
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
         require_weights(self, self.inner)
-        return QuasiGlobalState(nodes, segments, seed, self.inner.start(nodes, segments, seed))
+        return super().start(nodes, segments, seed)
 
     def before_step(self, state: State, number: int, parts: Sequence[Slots]) -> None:
         """Keep copies of x, m̂ and v̂, which the optimizer changes."""
-        assert isinstance(state, QuasiGlobalState)
         for part in parts:
             part[START][...] = part[WEIGHTS]
             for slot in self.history:
-                if state.in_replicas:
-                    part[slot][...] = part[TRACKED[slot]]
-                else:
-                    part[TRACKED[slot]][...] = part[slot]
+                part[TRACKED[slot]][...] = part[slot]
         if "before_step" in self.inner.hooks:
             super().before_step(state, number, parts)
 
     def end_step(self, state: State, number: int, parts: Sequence[Slots]) -> None:
         """Update m̂ and v̂ with x − x⁺."""
-        assert isinstance(state, QuasiGlobalState)
         if "end_step" in self.inner.hooks:
             super().end_step(state, number, parts)
         moved = [_moved(part) for part in parts]
@@ -125,7 +109,7 @@ class QuasiGlobal(History, Over):
                 rate = part[RATE]
                 np.divide(movement, rate, out=movement, where=rate > 0)
                 _track(part[TRACKED[MOMENTUM]], movement, self.mu)
-        for part in () if state.in_replicas else parts:
+        for part in parts:
             for slot in self.history:
                 part[slot][...] = part[TRACKED[slot]]
 

@@ -75,9 +75,14 @@ from gossip_hvd.methods.plan import WEIGHTS, Round, exact_mean, sparse_sum
 SHARED, RESIDUAL, LEAD = "shared", "residual", "lead"
 
 NEEDS = Needs(
-    arrays=(SHARED, RESIDUAL), hooks=("begin",), shared=SHARED, gossips=(), segmented=False
+    arrays=(SHARED, RESIDUAL),
+    replicas=(LEAD,),
+    hooks=("begin",),
+    shared=SHARED,
+    lead=LEAD,
+    gossips=(),
+    segmented=False,
 )
-NEEDS_WITH_LEAD = replace(NEEDS, replicas=(LEAD,), lead=LEAD)
 
 MILDEST, USUAL, STRONGEST = 20, 250, 1000
 """Values of ``compression_ratio``."""
@@ -179,8 +184,8 @@ class SparseState(State):
     trials: int = 0
     apart: bool = False
     version: int = 2
-    share: float = field(default=1.0, metadata={"optional": True})
-    mean_share: float = field(default=1.0, metadata={"optional": True})
+    share: float = 1.0
+    mean_share: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -205,9 +210,7 @@ class Sparse(Method):
         drift: δ; None for 0.7, falling to 0.55 with many nodes, and less below a ratio of 200.
         version: 3 for one machine's batch and learning rate, divided among the nodes. It differs
             with Adam and AdamW only, whose defaults are then g = √n, s = 1.3 (less below a ratio of
-            200) and c = ⅓ of the lag. 1 for the rule of release 0.3.0. It has no lead, clipping or
-            δ, a gain of ∛n (1 with SGD), and a merge drops x − θ. It needs one copy of the model
-            less.
+            200) and c = ⅓ of the lag.
         optimizer, momentum: the optimizer's name and its momentum; the adapters set them.
 
     Example:
@@ -245,10 +248,9 @@ class Sparse(Method):
                 f"{self}: expected lead from 0 to 100, local_rate above 0 and at most 1, and drift "
                 "from 0 to 1."
             )
-        newer = (self.lead, self.local_rate, self.drift) != (None, None, None)
-        if self.version not in (1, 2, 3) or (self.version == 1 and newer):
+        if self.version not in (2, 3):
             raise ConfigError(
-                f"{self}: expected version 2 or 3, or 1 without lead, local_rate or drift."
+                f"{self}: expected version 2 or 3. A checkpoint of version 1 resumes with either."
             )
         ratio: object = self.compression_ratio
         if ratio == "auto":
@@ -262,7 +264,7 @@ class Sparse(Method):
 
     @property
     def needs(self) -> Needs:
-        return NEEDS if self.version == 1 else NEEDS_WITH_LEAD
+        return NEEDS
 
     def fitted(self, optimizer: str) -> Method:
         return replace(self, optimizer=optimizer)
@@ -290,10 +292,10 @@ class Sparse(Method):
         if self._is_calibrated(state):
             return math.sqrt(state.nodes)
         strength = min(1, state.ratio / 200)
-        if state.version > 1 and (self.optimizer == "SGD" or ADAM.fullmatch(self.optimizer)):
+        if self.optimizer == "SGD" or ADAM.fullmatch(self.optimizer):
             full = min(GAIN * math.sqrt(state.nodes), CLIPPED_GAIN * state.nodes)
             return full * (1 + (GAIN - 1) * strength) / GAIN
-        return 1.0 if self.optimizer == "SGD" else float(state.nodes ** (strength / 3))
+        return float(state.nodes ** (strength / 3))
 
     def drift_in(self, state: SparseState) -> float:
         """δ for the nodes and the compression ratio of a run."""
@@ -315,7 +317,7 @@ class Sparse(Method):
 
     def message_factor_in(self, state: SparseState) -> float:
         """u: 1 if all nodes have equally many samples."""
-        if state.mean_share == 1 or state.version == 1:
+        if state.mean_share == 1:
             return 1.0
         weight = self.gain_in(state) / state.nodes
         if self.optimizer == "SGD":
@@ -331,11 +333,9 @@ class Sparse(Method):
             return state
         return replace(state, share=context.share, mean_share=context.mean_share)
 
-    def step_factors(self, state: State, number: int) -> StepFactors | None:
+    def step_factors(self, state: State, number: int) -> StepFactors:
         """s and c."""
         assert isinstance(state, SparseState)
-        if state.version == 1:
-            return None
         sgd, beta, steps = self.optimizer == "SGD", self.momentum, number + 1
         scale = self._local_rate_in(state)
         scale *= self._shortening_in(state) if sgd else math.sqrt(state.share)
@@ -402,8 +402,7 @@ class Sparse(Method):
         if state.apart or state.nodes == 1:
             return exact_mean(number, me, state.nodes)
         turns, (first, *relay) = self.budget(state.ratio, state.nodes)
-        if state.version > 1:
-            first = replace(first, least_factor=min(1.0, CLIPPED_GAIN / self.gain_in(state)))
+        first = replace(first, least_factor=min(1.0, CLIPPED_GAIN / self.gain_in(state)))
         return sparse_sum(number, me, state.nodes, turns, (first, *relay))
 
     def overlaps(self, plan: Round) -> bool:
@@ -430,17 +429,16 @@ class Sparse(Method):
         factor = self.message_factor_in(state)
         drift = self.drift_in(state) / factor
         decayed = self.decay * (1 - self.kept)
-        if state.version > 1 and _has_compiled_loop(own, mean, x, theta, e):
+        if _has_compiled_loop(own, mean, x, theta, e):
             constants = factor, drift, self.gain_in(state), decayed, self.kept
             mixing.run("sparse_merge", constants, own, mean, x, theta, e)
             return
         d = _unsent(slots)
         own *= mean != 0  # What the owner has left out stays unsent.
         d -= own if factor == 1 else own / factor
-        if state.version > 1:
-            own -= mean
-            own *= drift
-            d -= own
+        own -= mean
+        own *= drift
+        d -= own
         mean *= self.gain_in(state)
         theta += mean
         e[...] = decayed * d

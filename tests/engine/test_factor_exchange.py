@@ -103,7 +103,7 @@ def test_a_state_of_version_0_9_goes_on_from_its_factor_and_its_sample():
     first, second = job(), job()
     factors = train(first, range(1, 18))
     for old, new in zip(first.engines, second.engines, strict=True):
-        state = plain_state(old)
+        state = plain_state(old) | {"version": 2}
         del state["lr_correction"]["averages"]
         state["lr_correction"]["sample"] = state["lr_correction"]["sample"][:580]
         set_state(new, checked(state, new))

@@ -11,7 +11,6 @@ import pytest
 from golden_runs import noise
 
 from gossip_hvd.buffer.layout import Field, Layout
-from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.simulate import Simulation, VectorSimulation
@@ -23,12 +22,8 @@ LAYOUT = Layout.blocks(
 )
 SIZE, CLUSTER = LAYOUT.nbytes // 4, Cluster(((0,), (1, 2), (3,)))
 
-RELEASED = {
-    "allreduce": "1cf5fcc5bdfd",
-    "rounded_allreduce": "11a257e6ea49",
-    "rotated_allreduce": "283dab684a24",
-}
-"""Digests of ``reduced`` at 0f77ad4."""
+RELEASED = "1cf5fcc5bdfd"
+"""The digest of ``reduced`` for an exact mean without stripes."""
 
 
 def gradients():
@@ -46,12 +41,6 @@ def reduced(sim):
     rows = gradients()
     sim.train(lambda node, _: rows[node], lambda _: None)
     return hashlib.sha256(sim.nodes(GRADIENTS).tobytes()).hexdigest()[:12]
-
-
-def restored(sim, states):
-    for engine, state in zip(sim.engines, states, strict=True):
-        set_state(engine, checked(state, engine))
-    return sim
 
 
 @pytest.mark.parametrize(("name", "most"), [("allreduce", 1.1), ("rounded_allreduce", 0.5)])
@@ -98,25 +87,23 @@ def test_every_stretch_of_backward_loads_all_nodes_alike(nodes, ranks):
 def test_an_exact_mean_has_the_bits_of_the_release(timing):
     sim = simulation("allreduce", timing)
     assert any(c.first not in (None, c.unit) for c in sim.engines[0].ctx.grid("parts").chunks)
-    assert reduced(sim) == RELEASED["allreduce"]
+    assert reduced(sim) == RELEASED
 
 
 @pytest.mark.extended
 @pytest.mark.parametrize("name", ["rounded_allreduce", "rotated_allreduce"])
-def test_a_quantized_mean_keeps_its_error_and_an_old_state_its_bits(name):
-    new, old = simulation(name), simulation(name)
-    states = [plain_state(engine) for engine in old.engines]
-    assert reduced(restored(simulation(name), states)) == reduced(new) != RELEASED[name]
-    restored(old, [{k: v for k, v in state.items() if k != "interleaved"} for state in states])
-    again = restored(simulation(name), [plain_state(engine) for engine in old.engines])
-    assert reduced(old) == reduced(again) == RELEASED[name]
+def test_stripes_do_not_add_to_the_error_of_a_quantized_mean(name):
+    striped, contiguous = simulation(name), simulation(name)
+    for engine in contiguous.engines:
+        engine.rounds.ctx = engine.ctx.recut(interleaved=False)
+    assert reduced(striped) != reduced(contiguous)
     exact = gradients().mean(axis=0, dtype=np.float64)
-    errors = [np.std(sim.values(0, GRADIENTS) - exact) for sim in (new, old)]
+    errors = [np.std(sim.values(0, GRADIENTS) - exact) for sim in (striped, contiguous)]
     assert errors[0] == pytest.approx(errors[1], rel=0.02)
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("name", RELEASED)
+@pytest.mark.parametrize("name", ["allreduce", "rounded_allreduce", "rotated_allreduce"])
 def test_both_simulators_agree(name):
     sim, fast = simulation(name), VectorSimulation(CLUSTER, method_of(name), LAYOUT)
     reduced(sim)
@@ -125,14 +112,9 @@ def test_both_simulators_agree(name):
 
 
 @pytest.mark.extended
-def test_the_delayed_mean_is_interleaved_in_both_simulators_unless_its_state_is_old():
-    options = {"warm_up": 1, "directions": 2}
-    sim, old = (simulation("split_allreduce", "delayed", **options) for _ in range(2))
-    states = [plain_state(engine) for engine in old.engines]
-    restored(old, [{k: v for k, v in state.items() if k != "interleaved"} for state in states])
-    for one, interleaved in ((sim, True), (old, False)):
-        chunks = one.engines[0].rounds.vectors.contexts["late"].grid("parts").chunks
-        assert (chunks[0].first is not None) == interleaved
+def test_the_delayed_mean_is_interleaved_in_both_simulators():
+    sim = simulation("split_allreduce", "delayed", warm_up=1, directions=2)
+    assert sim.engines[0].rounds.vectors.contexts["late"].grid("parts").chunks[0].first is not None
     fast = VectorSimulation(CLUSTER, sim.engines[0].method, LAYOUT, timing="delayed")
     for _ in range(2):
         reduced(sim)

@@ -189,7 +189,7 @@ def test_a_round_of_buckets_is_saved_in_flight(is_old):
     for was, now in zip(old.sim.engines, new.sim.engines, strict=True):
         state = plain_state(was)
         if is_old:
-            del state["in_flight"]["row_format"]
+            state["version"] = 2  # without ``row_format``
         set_state(now, checked(state, now))
     for sim in old.sim, new.sim:
         for _ in range(1 if is_old else 3):

@@ -22,7 +22,7 @@ SIZES = [1000] * STEP_TENSORS
 
 
 def updated_factor(old, sent, shares=()):
-    estimate = Estimate.of_factor(old) if old else Estimate()
+    estimate = Estimate(old, *[old**-2] * 3) if old else Estimate()
     return updated_estimate(estimate, sent, 2, shares).factor or None
 
 

@@ -250,7 +250,7 @@ def test_a_value_that_is_no_state_is_refused(value: Any) -> None:
 def test_the_error_names_the_difference() -> None:
     engine, state = ENGINES[0]
     cases = {
-        "version 3; this gossip_hvd reads versions 1 to 2": {"version": 3},
+        "version 4; this gossip_hvd reads versions 1 to 3": {"version": 4},
         "differs in its method: saved 'sgp', here 'ceca'": {"method": "sgp"},
         "differs in its options": {"options": {"ports": 1}},
         "differs in its nodes": {"nodes": [[0], [1]]},

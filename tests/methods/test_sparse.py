@@ -107,36 +107,6 @@ def test_it_follows_its_equations(nodes: int, version: int, timing: str) -> None
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("timing", ["delayed", "blocking"])
-@pytest.mark.parametrize("nodes", [2, 5])
-def test_version_1_follows_the_equations_of_its_release(nodes: int, timing: str) -> None:
-    run = simulation([1] * nodes, timing=timing, method=Sparse(version=1))
-    turns, codecs = Sparse().budget(250, nodes)
-    x = run.nodes()
-    theta, e, flying = x[0].copy(), np.zeros_like(x), []
-
-    def merge(due: Array, c: Array) -> None:
-        mean = sum(np.float32(1 / nodes) * row for row in c)
-        mean = codecs[1].quantized(mean, 0) if nodes > 2 else mean
-        d = (x - theta + e)[:, due] - c * (mean != 0)
-        theta[due] += np.float32(nodes ** (1 / 3)) * mean
-        x[:, due] = theta[due] + 0.5 * d
-        e[:, due] = 0.95 * 0.5 * d
-
-    for step in range(12):
-        x -= (x + [noise(step, node, SIZE) for node in range(nodes)]) / 64
-        if flying:
-            merge(*flying.pop())
-        due = np.arange(SIZE) // 4096 % turns == step % turns
-        flying.append((due, np.array([codecs[0].quantized(d, 0) for d in (x - theta + e)[:, due]])))
-        if timing == "blocking":
-            merge(*flying.pop())
-    train(run, range(12))
-    assert np.array_equal(run.nodes(), x)
-    assert np.array_equal(shared(run), theta)
-
-
-@pytest.mark.extended
 @pytest.mark.parametrize(("nodes", "ratio"), [(2, 20), (2, 250), (3, 1000), (4, 20), (8, 250)])
 def test_it_sends_so_many_times_fewer_bytes_evenly(nodes: int, ratio: int) -> None:
     turns, _ = Sparse().budget(ratio, nodes)
@@ -151,19 +121,18 @@ def test_it_sends_so_many_times_fewer_bytes_evenly(nodes: int, ratio: int) -> No
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(("version", "copies"), [(1, 2), (2, 3)])
-def test_it_keeps_its_arrays_and_little_else(version: int, copies: int) -> None:
+def test_it_keeps_its_arrays_and_little_else() -> None:
     size = 1 << 21
     tracemalloc.start()
     try:
-        run = simulation([1] * 3, size=size, slots=(), method=Sparse(version=version))
+        run = simulation([1] * 3, size=size, slots=(), method=Sparse())
         tracemalloc.reset_peak()
         for _ in range(6):
             run.step()
         shards = tracemalloc.get_traced_memory()[1] / (3 * 4 * size)
     finally:
         tracemalloc.stop()
-    assert copies < shards - 1 < copies + 0.2
+    assert 3 < shards - 1 < 3.2
 
 
 @pytest.mark.release
@@ -192,9 +161,8 @@ def test_a_resume_is_exact(sizes: Sequence[int]) -> None:
     assert np.array_equal(run.nodes(), resumed.nodes())
 
 
-@pytest.mark.parametrize("version", [1, 2])
-def test_the_merge_takes_the_shared_model_unless_the_exact_mean_is_asked_for(version: int) -> None:
-    run = simulation((1, 2, 1), method=Sparse(version=version))
+def test_the_merge_takes_the_shared_model_unless_the_exact_mean_is_asked_for() -> None:
+    run = simulation((1, 2, 1), method=Sparse())
     train(run, range(7))
     run.drain()
     theta, before = shared(run), sent(run)
@@ -207,7 +175,7 @@ def test_the_merge_takes_the_shared_model_unless_the_exact_mean_is_asked_for(ver
     run.run([engine.average(exact=True) for engine in run.engines])
     np.testing.assert_allclose(run.nodes()[0], mean, rtol=1e-6)
     assert np.array_equal(run.nodes()[2], run.nodes()[0])
-    assert np.array_equal(run.nodes()[2] if version == 1 else theta, shared(run))
+    assert np.array_equal(theta, shared(run))
 
 
 def drift(run: Simulation, steps: range) -> None:
@@ -502,7 +470,7 @@ def test_the_recipe_is_delayed_and_has_one_option() -> None:
         {"local_rate": 0},
         {"drift": 2},
         {"version": 4},
-        {"lead": 4, "version": 1},
+        {"version": 1},
         {"timing": "blocking", "compression_ratio": "auto"},
         {"compression_ratio": 100, "recipe": "accurate"},
     ],

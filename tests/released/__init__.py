@@ -1,7 +1,8 @@
 """The files that each release has stored. Its own code wrote them; they never change.
 
-    NAME.tar.xz       checkpoints and the weights one step later, records, an observed run, `bench`
-    NAME.auto.tar.xz  checkpoints of method="auto"; 8c80d1a was the first release to have it
+    NAME.tar.xz          checkpoints and the weights a step later, records, an observed run, `bench`
+    NAME.auto.tar.xz     checkpoints of method="auto"; 8c80d1a was the first release to have it
+    NAME.resumed.tar.xz  checkpoints of jobs that older releases had begun; from 3b2bb46 on
 
 To add a release, add its name to ``RELEASES``, build the C loops in its checkout by
 ``python setup.py build_ext --inplace``, and run in ``tests``:

@@ -46,9 +46,10 @@ def write_samples(release: str, checkout: Path) -> None:
                 text = text.replace(f"{path}/", "")
             log.write_text(text)
         pack(release)
-    with tempfile.TemporaryDirectory() as folder:
-        run("-m", "released.auto_sample", ".")
-        pack(f"{release}.auto")
+    for kind in ("auto", "resumed"):
+        with tempfile.TemporaryDirectory() as folder:
+            run("-m", f"released.{kind}_sample", ".")
+            pack(f"{release}.{kind}")
 
 
 if __name__ == "__main__":

@@ -21,7 +21,6 @@ class VariablesGossip(Gossip):
 
     def __init__(self, training: VariablesTraining) -> None:
         self._model, self._training = training.model, training
-        self._take_layout_of = training.take_layout_of
 
     @property
     def begun(self) -> bool:

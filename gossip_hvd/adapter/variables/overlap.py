@@ -23,8 +23,6 @@ LARGEST_BUCKET = 1 << 25
 """Bytes. This takes the place of ``MAX_BUCKET``, since a bucket costs more under Keras: a call from
 the graph into Python, and for a prediction a call of the optimizer."""
 
-OTHER_LAYOUT = "the job goes on with the segments of an older version's checkpoint"
-
 
 def buckets_of(layout: Layout) -> list[range]:
     """Return the fields of each bucket, by the layout's rule with Keras's limit on their size."""
@@ -151,8 +149,7 @@ class BucketSource:
         self._model.end_of_backward()
         engine = self._model.engine
         if engine.backward and not (engine.alone or self.is_following):
-            reason = blocked_by if engine.layout is self.layout else OTHER_LAYOUT
-            self._checks.sampler.backward_ended(reason)
+            self._checks.sampler.backward_ended(blocked_by)
         self.is_following = False
 
     def is_averaged(self, field: int) -> bool:

@@ -26,7 +26,6 @@ from gossip_hvd.adapter.option_facts import facts_of
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, run_all_pending
 from gossip_hvd.adapter.replica_repair import is_repair_due, repair_replicas
-from gossip_hvd.adapter.saved_layout import Rearranged, layout_of_state, warn_of_unmixed_copies
 from gossip_hvd.adapter.subscribers import observe_steps
 from gossip_hvd.adapter.variables.comparison import agreed_layout, comparable
 from gossip_hvd.adapter.variables.framework import (
@@ -314,34 +313,16 @@ class VariablesTraining:
         if not self.begun:
             self._connect_host(layout, ordered)
         self._memory = self.framework.memory(layout, tensors)
-        self._layout, self._finders = layout, (finder, earlier)
         self.named = dict(list(by_name.items())[: len(named)])
-        self.model.build(layout, self._memory, self._support)
+        fields = [self.framework.field(name, v) for name, v in self.named.items()]
+        without_copies = [layout_of(fields, self._segments, one) for one in (finder, earlier)]
+        self.model.build(layout, self._memory, self._support, without_copies)
         self.overlap = None
         if self.active and can_overlap(self.model):
             self.overlap = self.framework.overlap(
                 self.model, self.checks, self._memory, ordered, self.how
             )
         register(self)
-
-    def take_layout_of(self, state: Mapping[str, Any]) -> bool:
-        """Rebuild the engine if a saved state has an older layout of these variables.
-
-        All ranks must call. Returns whether the engine was rebuilt.
-        """
-        assert self._memory is not None
-        fields = [self.framework.field(name, v) for name, v in self.named.items()]
-        earlier = [layout_of(fields, self._segments, finder) for finder in self._finders]
-        if (layout := layout_of_state(self.model, state, [self._layout, *earlier])) is None:
-            return False
-        memory = Rearranged(layout, self._memory, self._layout)
-        self.model.build(layout, memory, self._support, state)
-        self._places = {self.framework.key(v): i for i, v in enumerate(self._variables)}
-        if self.copies and layout is not self._layout:
-            warn_of_unmixed_copies(self.model, self.optimizer())
-            for copy in self.copies:
-                del self._places[self.framework.key(copy)]
-        return True
 
     # Parts of a training step; each may be traced into a graph ------------------------------------
 

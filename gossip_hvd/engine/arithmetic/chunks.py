@@ -358,17 +358,15 @@ class SentSnapshot:
 
     Attributes:
         note: the node's note.
-        values: by slot, the values that its peers get.
+        values: by slot, the values that its peers get; empty to send those in memory.
         starts: the first address of each chunk.
         written: the messages of a quantized wire, end to end.
-        limit: at which an earlier release had cut the chunks of a quantized wire, or None.
     """
 
     note: Array
     values: dict[str, Bytes]
     starts: tuple[int, ...] = ()
     written: Bytes = field(default_factory=lambda: np.empty(0, np.uint8))
-    limit: int | None = None
 
     @classmethod
     def of(cls, note: Array, sent: Iterable[ChunkState]) -> SentSnapshot:

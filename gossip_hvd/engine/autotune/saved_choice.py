@@ -16,8 +16,8 @@ from gossip_hvd.tuning.policy import Evidence
 
 
 def stored_evidence(evidence: Evidence, *, gossips: bool) -> list[Any]:
-    """Return the entry ``auto`` of a saved state. Only release 0.10.0 has used its second value."""
-    return [gossips, None, evidence.is_shuffled, evidence.forbids_gossip]
+    """Return the entry ``auto`` of a saved state."""
+    return [gossips, evidence.is_shuffled, evidence.forbids_gossip]
 
 
 def stored_in(plain: Mapping[str, Any], gossip: str) -> list[Any]:
@@ -33,8 +33,7 @@ def stored_in(plain: Mapping[str, Any], gossip: str) -> list[Any]:
     if "auto" not in plain:
         return stored_evidence(Evidence(), gossips=plain.get("method") == gossip)
     stored: list[Any] = take(plain, "auto", list)
-    kinds = [type(value) for value in stored]
-    if kinds not in ([bool, int, bool, bool], [bool, type(None), bool, bool]):
+    if [type(value) for value in stored] != [bool, bool, bool]:
         raise CheckpointError("the saved choice of method='auto' is damaged.")
     return stored
 
@@ -44,7 +43,7 @@ def saved_choice(
 ) -> ExchangeConfig | None:
     """Return the choice in a saved state; None if it has none that this job may use.
 
-    An earlier release may have chosen a width, or one peer, that is no candidate any more.
+    The saved width, or one peer, need not be a candidate of this job.
 
     Args:
         plain: the saved state.

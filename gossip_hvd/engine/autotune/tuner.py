@@ -302,7 +302,7 @@ class Tuner:
     def take_over(self, stored: Sequence[Any]) -> None:
         """Go on from the result of ``stored``; ``restart`` must follow. No finding is forgotten."""
         if stored:
-            self._gossips, _, is_shuffled, forbids = stored
+            self._gossips, is_shuffled, forbids = stored
             forbids = forbids or self._evidence.forbids_gossip
             self._evidence = self._evidence._replace(
                 is_shuffled=is_shuffled, forbids_gossip=forbids

@@ -73,8 +73,7 @@ def interleaves(method: Method) -> bool:
     """Return whether the parts of a method's means are interleaved in stripes.
 
     Backward finishes the model from its end, so a contiguous part would load one node's link while
-    the others are idle. All timings use the stripes, to have the same bits. A quantized sum depends
-    on its parts, so a state of an earlier release goes on with contiguous ones.
+    the others are idle. All timings use the stripes, to have the same bits.
     """
     return method.needs.replicated and method.standard_mixing
 

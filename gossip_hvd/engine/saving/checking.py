@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
 
+from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import CheckpointError
 
@@ -62,6 +65,20 @@ def is_number(value: Any) -> bool:
 def kind_of(value: Any) -> str:
     """The name of a value's type."""
     return type(value).__name__
+
+
+def fingerprint(layout: Layout) -> str:
+    """A text that is equal for models with equal tensors and equal segments.
+
+    It ignores names, since Keras numbers the layers of all models of a process consecutively.
+    """
+    fields = [(f.dtype, f.size) for f in layout.fields]
+    spans = [(s.start, s.stop) for s in layout.segments]
+    digest = hashlib.sha256(json.dumps([fields, layout.offsets, spans]).encode()).hexdigest()
+    return (
+        f"{len(layout.fields)} parameters, {len(layout.segments)} segments, {layout.nbytes} bytes, "
+        f"{digest[:16]}"
+    )
 
 
 def _text(value: Any) -> str:

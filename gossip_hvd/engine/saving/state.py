@@ -5,40 +5,37 @@ exchange in flight, what this rank has sent is saved. A round is a function of i
 a restart every rank sends the same again and receives what it would have received. So saving does
 not wait for other ranks and does not change the run, and a restarted run has the same bits.
 
-A state whose meaning changes gets a new ``VERSION``; ``engine/saving/state_v1.py`` reads the older
-ones.
+A state whose meaning changes gets a new ``VERSION``; ``migration.py`` converts the older ones.
 """
 
 from __future__ import annotations
 
-import hashlib
-import json
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, fields, is_dataclass, replace
+from dataclasses import asdict, dataclass, fields, is_dataclass
 from itertools import chain
 from typing import Any
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import ALIGN, Layout
+from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.engine.arithmetic.chunks import SentSnapshot, narrow_slots
+from gossip_hvd.engine.arithmetic.chunks import SentSnapshot
 from gossip_hvd.engine.arithmetic.running_rms import SavedRms
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.factor_exchange import SavedFactor
-from gossip_hvd.engine.flights.backward import interleaves
 from gossip_hvd.engine.flights.stage import chunks_of
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.saving.checking import (
     LARGEST,
     as_bytes,
+    fingerprint,
     is_number,
     kind_of,
     number_or_none,
     require_same,
     take,
 )
-from gossip_hvd.engine.saving.state_v1 import completed, is_first, snapshot_of
+from gossip_hvd.engine.saving.migration import migrated
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods.contract import Context, State, restored
 from gossip_hvd.methods.drift_correction import AHEAD
@@ -47,11 +44,7 @@ from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.methods.sparse import Sparse
 from gossip_hvd.tuning.config import ExchangeConfig
 
-VERSION = 2
-
-ROW_FORMAT = 2
-"""Of messages in 8 bits or less. Up to release 0.7.0 their rows ran across tensors, and zero was no
-point of a lattice; the values of such a round in flight are sent again in full."""
+VERSION = 3
 
 REMEDY = (
     "Build the same model, optimizer and method on the same nodes, or restore with merge=True, "
@@ -78,13 +71,11 @@ class Saved:
             next step takes them over.
         chosen: what ``"auto"`` had chosen; None if nothing.
         tuning: what ``Tuner.stored`` returned.
-        chunk: ``RankContext.saved_chunk``; a wire quantizes by chunk, so a job keeps its own.
-        interleaved: see ``RankContext``; the owner of a chunk does not quantize its own values,
-            so a quantized all-reduce goes on with the parts that it has had.
         split: what ``Reducer.saved`` returned, as far as it is of use here.
         edits: what ``Edits.saved`` returned; empty if that is not known.
         lr_correction: its factor and measurement; None unless both jobs have that option.
         rms: the running RMS of a normalized all-reduce; None if there was none.
+        buffers: by slot, values that replace the optimizer's loaded ones; see ``migration.py``.
     """
 
     round: int
@@ -100,12 +91,11 @@ class Saved:
     deferred: dict[str, tuple[Bytes, Bytes]]
     chosen: ExchangeConfig | None
     tuning: list[Any]
-    chunk: int | None
-    interleaved: bool
     split: dict[str, Bytes]
     edits: dict[str, Bytes]
     lr_correction: SavedFactor | None
     rms: SavedRms | None
+    buffers: dict[str, Bytes]
 
 
 def plain_state(engine: Engine) -> dict[str, Any]:
@@ -125,8 +115,6 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         "rank": ctx.rank,
         "layout": fingerprint(ctx.layout),
         "round": engine.number,
-        **({"cell": ctx.saved_chunk} if ctx.saved_chunk else {}),
-        **({"interleaved": True} if ctx.interleaved else {}),
         **({"stripes": len(ctx.shard)} if len(ctx.shard) > 1 else {}),
         **({"chosen": chosen.stored()} if (chosen := engine.tuner.chosen) else {}),
         **({"auto": tuning} if (tuning := engine.tuner.stored()) else {}),
@@ -157,7 +145,6 @@ def plain_state(engine: Engine) -> dict[str, Any]:
             "cells": list(snapshot.starts),
             "written": snapshot.written,
             **({AHEAD: ahead} if (ahead := engine.rounds.saved_ahead()) is not None else {}),
-            **({"row_format": ROW_FORMAT} if narrow_slots(ctx.wire_dtype) else {}),
         },
     }
 
@@ -165,7 +152,6 @@ def plain_state(engine: Engine) -> dict[str, Any]:
 def set_state(engine: Engine, saved: Saved) -> None:
     """Continue a drained engine from a saved state; all ranks must call."""
     engine.take_over_tuning(saved.tuning, saved.chosen)
-    engine.rounds.recut(saved.chunk, interleaved=saved.interleaved)
     values = engine.ctx.values
     engine.continue_at(saved.round, begun=saved.begun)
     engine.state = saved.state
@@ -173,6 +159,10 @@ def set_state(engine: Engine, saved: Saved) -> None:
     for mine, theirs in ((values.arrays, saved.arrays), (values.replicas, saved.replicas)):
         for name, array in theirs.items():
             np.copyto(mine[name], array)
+    for slot, array in saved.buffers.items():
+        values.memory.load([slot])
+        values.memory.write(slot, 0, array.nbytes, array)
+        values.memory.save([slot])
     if engine.method.needs.lead:
         engine.lead.restored()
     # With another wire or other chunks the distances are unknown again, as in the first round.
@@ -206,20 +196,6 @@ def begin_at(engine: Engine, number: int) -> None:
         engine.lr_correction.restart(number)
 
 
-def fingerprint(layout: Layout) -> str:
-    """A text that is equal for models with equal tensors and equal segments.
-
-    It ignores names, since Keras numbers the layers of all models of a process consecutively.
-    """
-    fields = [(f.dtype, f.size) for f in layout.fields]
-    spans = [(s.start, s.stop) for s in layout.segments]
-    digest = hashlib.sha256(json.dumps([fields, layout.offsets, spans]).encode()).hexdigest()
-    return (
-        f"{len(layout.fields)} parameters, {len(layout.segments)} segments, {layout.nbytes} bytes, "
-        f"{digest[:16]}"
-    )
-
-
 def _wire(engine: Engine) -> dict[str, Any]:
     """What the bytes of an exchange in flight depend on."""
     ctx = engine.ctx
@@ -233,12 +209,13 @@ def _wire(engine: Engine) -> dict[str, Any]:
 # Reading ---------------------------------------------------------------------------------------
 
 
-def checked(plain: Any, engine: Engine) -> Saved:
+def checked(plain: Any, engine: Engine, earlier_layouts: Sequence[Layout] = ()) -> Saved:
     """The saved state, after a check that everything in it fits this engine.
 
     Args:
         plain: what ``plain_state`` returned, perhaps in another process; it may be damaged.
         engine: the one that will continue from it.
+        earlier_layouts: those in which earlier releases have saved the engine's parameters.
 
     Raises:
         CheckpointError: names the first entry that is missing, damaged or does not fit.
@@ -250,10 +227,11 @@ def checked(plain: Any, engine: Engine) -> Saved:
         raise CheckpointError(
             f"a saved state of version {version}; this gossip_hvd reads versions 1 to {VERSION}."
         )
+    plain, buffers = migrated(plain, engine, earlier_layouts)
     if engine.tuner.changes_options:  # Check it against a copy that has the saved choice.
         engine = engine.with_choice_in(plain)
     ctx, method = engine.ctx, engine.method
-    plain = _with_sparse_defaults(_with_sparse_version(plain, engine), engine)
+    plain = _with_sparse_defaults(plain, engine)
     nodes = [list(ranks) for ranks in ctx.cluster.nodes]
     expected = {
         "method": method.name,
@@ -269,7 +247,7 @@ def checked(plain: Any, engine: Engine) -> Saved:
         raise CheckpointError(f"the saved state's round is {number}.")
     own = _own(plain, ctx.rank)
     _require_stripes(plain, len(ctx.shard))
-    state = completed(engine.state, take(plain, "state", Mapping), first=is_first(plain))
+    state = take(plain, "state", Mapping)
     _require_state(engine.state, state, "state")
     begun = take(plain, "begun", bool)
     replicas = _arrays(plain, "replicas", ctx.values.replicas) if own else {}
@@ -282,39 +260,20 @@ def checked(plain: Any, engine: Engine) -> Saved:
         _rates(plain, len(ctx.layout.fields)),
         _arrays(plain, "arrays", ctx.values.arrays) if own else {},
         replicas,
-        _distances(plain if own else {}),
+        _distances(plain) if own else np.empty(0, np.uint8),
         snapshot,
         _ahead(plain, ctx),
         _deferred(plain, engine),
         engine.tuner.chosen,
         engine.tuner.stored(),
-        _chunk(plain) or (snapshot.limit if snapshot else None),
-        _interleaved(plain, engine),
         _split(plain, engine, own=own),
         _edits(plain if own else {}, engine),
         SavedFactor.read(take(plain, "lr_correction", Mapping), is_own=own)
         if engine.lr_correction and "lr_correction" in plain
         else None,
         _rms(plain, ctx.rms.size),
+        {slot: as_bytes(one, ctx.layout.nbytes, slot) for slot, one in buffers.items()},
     )
-
-
-def _with_sparse_version(plain: Mapping[str, Any], engine: Engine) -> Mapping[str, Any]:
-    """Let a state of the sparse recipe of release 0.3.0 say so, since the run keeps that rule."""
-    method, options, state = engine.method, plain.get("options"), plain.get("state")
-    saved = isinstance(options, Mapping) and isinstance(state, Mapping)
-    if not (isinstance(method, Sparse) and saved and "version" not in plain["state"]):
-        return plain
-    options = {**method.options(), **plain["options"]}
-    if method.gain is None and method.optimizer == "SGD" and options["gain"] == 1:
-        options["gain"] = None  # That release saved SGD's default as a number.
-    lead = {name: np.zeros_like(array) for name, array in engine.ctx.values.replicas.items()}
-    return {
-        **plain,
-        "options": options,
-        "state": {**plain["state"], "version": 1},
-        "replicas": lead,
-    }
 
 
 def _with_sparse_defaults(plain: Mapping[str, Any], engine: Engine) -> Mapping[str, Any]:
@@ -415,7 +374,7 @@ def _rms(plain: Mapping[str, Any], size: int) -> SavedRms | None:
 
 
 def _edits(plain: Mapping[str, Any], engine: Engine) -> dict[str, Bytes]:
-    """The entry ``edits``, which states of earlier versions lack."""
+    """The entry ``edits``, if both jobs look for edited weights."""
     if "edits" not in plain or engine.edits is None:
         return {}
     if engine.rounds.vectors and not _split(plain, engine, own=True):
@@ -425,24 +384,8 @@ def _edits(plain: Mapping[str, Any], engine: Engine) -> dict[str, Bytes]:
 
 
 def _distances(plain: Mapping[str, Any]) -> Bytes:
-    """The entry ``distances``, which states of earlier versions lack."""
-    found = plain.get("distances", np.empty(0, np.uint8))
-    return as_bytes(found, getattr(found, "nbytes", 0), "distances")
-
-
-def _chunk(plain: Mapping[str, Any]) -> int | None:
-    """The entry ``cell``, of a job that an earlier release has begun."""
-    size: int | None = take(plain, "cell", int) if "cell" in plain else None
-    if size is not None and (size <= 0 or size % ALIGN):
-        raise CheckpointError(f"the saved cell is {size}.")
-    return size
-
-
-def _interleaved(plain: Mapping[str, Any], engine: Engine) -> bool:
-    """The entry ``interleaved``, which states of earlier releases lack; exact means need none."""
-    saved = "interleaved" in plain and take(plain, "interleaved", bool)
-    quantized = engine.method.needs.quantized or engine.ctx.fp16
-    return interleaves(engine.method) and (saved or not quantized)
+    found = take(plain, "distances", np.ndarray)
+    return as_bytes(found, found.nbytes, "distances")
 
 
 def _read_snapshot(
@@ -465,16 +408,9 @@ def _read_snapshot(
     numbers = numbers and all(map(is_number, note))
     if number < 1 or not engine.scheduler.is_delayed(plan) or not numbers:
         raise CheckpointError(f"the saved in_flight does not fit round {number - 1}.")
-    sent = np.asarray(note, np.float64)
-    if plain["version"] == 1:
-        snapshot = snapshot_of(entry, sent, engine.ctx, plan, first=is_first(plain))
-    else:
-        snapshot = SentSnapshot(sent, _sent(entry, engine.ctx, plan), *_written(entry))
-    if narrow_slots(engine.ctx.wire_dtype):
-        row_format = take(entry, "row_format", int) if "row_format" in entry else 1
-        if row_format != ROW_FORMAT:
-            return replace(snapshot, written=np.empty(0, np.uint8))
-    return snapshot
+    return SentSnapshot(
+        np.asarray(note, np.float64), _sent(entry, engine.ctx, plan), *_written(entry)
+    )
 
 
 def _ahead(plain: Mapping[str, Any], ctx: RankContext) -> Bytes | None:
@@ -485,7 +421,9 @@ def _ahead(plain: Mapping[str, Any], ctx: RankContext) -> Bytes | None:
 
 
 def _sent(entry: Mapping[str, Any], ctx: RankContext, plan: Round) -> dict[str, Bytes]:
-    """By slot, the values that were in flight."""
+    """By slot, the values that were in flight; none if the loaded ones are to be sent."""
+    if take(entry, "values", object) is None:
+        return {}
     sizes: dict[str, int] = {}
     for stage in plan.stages[:1]:  # A second one follows from it.
         for state in chain.from_iterable(chunks_of(ctx, stage).values()):
@@ -507,8 +445,8 @@ def _written(entry: Mapping[str, Any]) -> tuple[tuple[int, ...], Bytes]:
 
 
 def _deferred(plain: Mapping[str, Any], engine: Engine) -> dict[str, tuple[Bytes, Bytes]]:
-    """The entry ``deferred``, which states of earlier versions lack."""
-    entry = plain.get("deferred")
+    """The entry ``deferred``: by slot, the values before and after rounds outside of a step."""
+    entry = take(plain, "deferred", object)
     if entry is None:
         return {}
     known, nbytes = engine.method.writes, engine.ctx.layout.nbytes

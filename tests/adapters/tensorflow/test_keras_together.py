@@ -271,12 +271,13 @@ def test_a_checkpoint_goes_on_with_or_without_mixed_copies(me: Rank) -> None:
             with patch.object(distributed, "needs_its_weights_kept", return_value=not old):
                 first.model.train_on_batch(*data(me.rank))
             first.save(0)
-            with lines() as said:
-                resumed.restore()
-            assert any("did not mix the copies" in line for line in said) == (old and not me.rank)
+            resumed.restore()
+            np.testing.assert_array_equal(values(resumed.model), values(first.model))
+            assert resumed.model.optimizer.gossip.trains(resumed.model.optimizer.slow[0])
             for one in (first, resumed) * 2:
                 one.model.train_on_batch(*data(me.rank))
-            np.testing.assert_array_equal(values(resumed.model), values(first.model))
+            same = np.array_equal(values(resumed.model), values(first.model))
+            assert same != old  # The resumed job mixes the copies.
         me.settle()
 
 
@@ -289,22 +290,15 @@ def test_a_state_without_mixed_copies_is_loaded_by_hand(me: Rank) -> None:
     new = compiled(hvd.DistributedOptimizer(ScheduleFree(0.1), timing="awc"), small())
     new.train_on_batch(*data(me.rank + 1))  # Its graph is traced with the copies.
     gossip, state = new.optimizer.gossip, old.optimizer.gossip.state_dict()
-    own, layout = gossip.state_dict(), gossip.layout
-    for unfit in ({**state, "seed": 99}, own if me.rank else state):
-        with pytest.raises(CheckpointError, match="differs in its"):
-            gossip.load_state_dict(unfit)
-        assert gossip.layout is layout
+    with pytest.raises(CheckpointError, match="differs in its seed"):
+        gossip.load_state_dict({**state, "seed": 99})
     new.set_weights(old.get_weights())
     new.optimizer.set_weights([v.numpy() for v in old.optimizer.variables])
-    with lines() as said:
-        gossip.load_state_dict(state)
-    assert any("did not mix the copies" in line for line in said) == (not me.rank)
-    for model in (old, new) * 3:
-        model.train_on_batch(*data(me.rank))
+    gossip.load_state_dict(state)
+    for model in (old, new):
+        model.optimizer.gossip.drain()
     np.testing.assert_allclose(values(new), values(old), atol=1e-6)
-    assert not gossip.trains(new.optimizer.slow[0])
-    gossip.load_state_dict(own)
-    assert gossip.trains(new.optimizer.slow[0])
+    assert not differ(me.gather(new.optimizer.slow[0].numpy()))
 
 
 @on_ranks(TWO_NODES)
@@ -500,7 +494,7 @@ def test_another_keras_json_is_named(me: Rank) -> None:
 @pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @pytest.mark.keras3
 @on_ranks(TWO_NODES)
-def test_a_checkpoint_keeps_its_segments_and_the_inner_optimizer(me: Rank) -> None:
+def test_a_checkpoint_goes_on_in_todays_segments_with_the_inner_optimizer(me: Rank) -> None:
     def saving(folder: str, **options):
         with keras.name_scope("task"), keras.name_scope("net"):
             model = network()
@@ -511,12 +505,12 @@ def test_a_checkpoint_keeps_its_segments_and_the_inner_optimizer(me: Rank) -> No
 
     with tempfile.TemporaryDirectory() as own:
         folder = me.gather(own)[0]
-        for segments, count in ((lambda name: "net", 1), ("blocks", 2)):  # earlier, and today
+        for segments in (lambda name: "net", "blocks"):  # earlier, and today
             first, resumed = saving(folder, segments=segments), saving(folder)
             first.model.train_on_batch(*data(me.rank))
             first.save(0)
             resumed.restore()
-            assert len(resumed.model.optimizer.gossip.layout.segments) == count
+            assert len(resumed.model.optimizer.gossip.layout.segments) == 2
             for one in (first, resumed):
                 one.model.train_on_batch(*data(me.rank))
             np.testing.assert_array_equal(values(resumed.model), values(first.model))

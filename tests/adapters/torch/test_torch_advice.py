@@ -23,7 +23,7 @@ REACHED = (
     *("torch/core/", "torch/ddp/", "torch/trainers/"),
 )
 ONLY_WITH_HOROVOD = (
-    *("adapter/elastic.py", "adapter/saved_layout.py", "adapter/variables", "methods/support.py"),
+    *("adapter/elastic.py", "adapter/variables", "methods/support.py"),
     *("collectives/reductions.py", "job/direct_calls.py", "job/environment.py", "job/horovod.py"),
     *("batches/sample_weight.py", "torch/core/operations/process_sets.py"),
 )

@@ -312,13 +312,32 @@ def test_a_common_prefix_changes_no_block(prefix: str, model: str) -> None:
 
 
 @on_ranks([Job(2), Job(3)])
-def test_a_state_with_the_older_segments_goes_on_bit_by_bit(me: Rank) -> None:
+def test_a_state_with_the_older_segments_goes_on_in_todays(me: Rank) -> None:
     old, new = (nn.Sequential() for _ in range(2))
     old.net, new.net = nn.Linear(4, 3), nn.Linear(4, 3)
     with mock.patch.object(parameters, "blocks_of", blocks_of_whole_names):
         first = wrapped(old, timing="awc")
     second = wrapped(new, timing="awc")
     assert [len(one.gossip.layout.segments) for one in (first, second)] == [1, 2]
+    train(old, first)
+    new.load_state_dict(old.state_dict())
+    second.gossip.load_state_dict(first.gossip.state_dict())
+    assert len(second.gossip.layout.segments) == 2
+    assert second.gossip.round == 3
+    for one in (first, second):
+        one.gossip.drain()
+    means = [sum(me.gather(vector(model).numpy())) for model in (old, new)]
+    torch.testing.assert_close(*means)
+    if hvd.size() == 2:  # All segments have the same peer.
+        assert torch.equal(vector(old), vector(new))
+
+
+@on_ranks([Job(2)])
+def test_a_state_fits_parameters_that_were_frozen_after_the_wrapping(me: Rank) -> None:
+    old, new = layers(), layers()
+    first, second = (wrapped(model, method="slowmo", period=2) for model in (old, new))
+    for model in (old, new):
+        model[0].requires_grad_(False)
     train(old, first)
     new.load_state_dict(old.state_dict())
     second.gossip.load_state_dict(first.gossip.state_dict())

@@ -1,7 +1,9 @@
-"""From a checkpoint of every release, the next step gives the weights that it gave then."""
+"""The checkpoints of every release open whole, and training goes on from them."""
 
 from __future__ import annotations
 
+import json
+from pathlib import Path
 from unittest.mock import patch
 
 import numpy as np
@@ -10,31 +12,139 @@ import torch
 from rank import Rank
 from ranks import Job, on_ranks
 from released import RELEASES, stored_by
-from released.auto_sample import STEPS
+from released.auto_sample import SCHEDULES, STEPS
+from released.resumed_sample import BEGUN_BY
 from released.torch_sample import EXTRA, SIZES, Training
+from safetensors.torch import load_file
 from scripted import config_named, scripted
 
 import gossip_hvd.torch as hvd
 from gossip_hvd import messages
-from gossip_hvd.engine.saving.state_v1 import holds_momentum
+
+ROUNDED_OTHERWISE = {
+    (release, wire): tolerance
+    for release in ("893e9b9", "4a0bcfa")
+    for wire, tolerance in (("int8", 0.005), ("int4", 0.05))
+}
+"""Their exchange in flight travels at full precision now, so it differs by their rounding."""
+
+FIRST_SPARSE_RULE = ("a6fd7a7", "3b2bb46.resumed")
+
+
+def tensors_in(file: Path) -> dict[str, bytes]:
+    """The bytes of each tensor; safetensors itself refuses the first release's complex ones."""
+    content = file.read_bytes()
+    start = 8 + int.from_bytes(content[:8], "little")
+    header, data = json.loads(content[8:start]), content[start:]
+    del header["__metadata__"]
+    return {name: data[slice(*entry["data_offsets"])] for name, entry in header.items()}
+
+
+def restored_whole(me: Rank, case: str, folder: Path) -> tuple[Training, dict[str, bytes]]:
+    """Restore a case, and compare the job with this rank's file; returns both."""
+    run = Training(case)
+    found = hvd.restore(folder, model=run.model, optimizer=run.optimizer)
+    saved = tensors_in(found.path / f"node{me.rank:04}.safetensors")
+    assert case == "auto" or torch.equal(found.extra, EXTRA)
+    gossip = run.optimizer.gossip.state_dict()
+    now = {f"model//{name}": weights for name, weights in run.model.state_dict().items()}
+    now |= {f"gossip//arrays/{name}": array for name, array in gossip["arrays"].items()}
+    if not case.startswith("quasi_global"):  # It has a test of its own.
+        for i, state in run.optimizer.state_dict()["state"].items():
+            now |= {f"optimizer//state/{i}/{name}": tensor for name, tensor in state.items()}
+        assert {name for name in saved if name.startswith("optimizer")} <= now.keys()
+    for name, tensor in now.items():
+        assert tensor.numpy().tobytes() == saved[name], (folder, name)
+    return run, saved
+
+
+def check_training_goes_on(me: Rank, release: str, folder: Path) -> None:
+    """The next step gives the weights that it gave then, unless the rule has changed."""
+    for case in sorted(folder.iterdir()):
+        run, _ = restored_whole(me, case.name, case)
+        if case.name.startswith("sparse") and release in FIRST_SPARSE_RULE:
+            check_one_shared_model_trains(me, run)
+            continue
+        error = np.abs(run.step() - np.load(case / f"next{me.rank}.npy")).max()
+        run.optimizer.gossip.drain()
+        tolerance = ROUNDED_OTHERWISE.get((release, case.name), 1e-6)
+        assert max(me.gather(error)) < tolerance, (release, case.name, error)
+
+
+def check_one_shared_model_trains(me: Rank, run: Training) -> None:
+    before = run.optimizer.gossip.state_dict()
+    for _ in range(10):
+        run.step()
+    after = run.optimizer.gossip.state_dict(drain=True)
+    assert (after["round"], after["state"]["version"]) == (before["round"] + 10, 2)
+    then, now = (state["arrays"]["shared"].view(torch.float32) for state in (before, after))
+    assert len(set(me.gather(now.numpy().tobytes()))) == 1
+    assert 0 < (now - then).abs().mean() < 0.5
 
 
 @on_ranks([Job(2)])
-def test_checkpoints_of_the_first_and_the_last_release_keep_their_meaning(me: Rank) -> None:
-    check_next_steps(me, [RELEASES[0], RELEASES[-1]])
+def test_checkpoints_of_the_first_and_the_last_release_go_on(me: Rank) -> None:
+    for release in RELEASES[0], RELEASES[-1]:
+        with stored_by(release) as folder:
+            check_training_goes_on(me, release, folder / "torch")
 
 
 @pytest.mark.extended
 @pytest.mark.slow
 @on_ranks([Job(2)])
-def test_checkpoints_of_the_other_releases_keep_their_meaning(me: Rank) -> None:
-    check_next_steps(me, RELEASES[1:-1])
+def test_checkpoints_of_the_other_releases_go_on(me: Rank) -> None:
+    for release in RELEASES[1:-1]:
+        with stored_by(release) as folder:
+            check_training_goes_on(me, release, folder / "torch")
+
+
+@on_ranks([Job(2)])
+def test_old_jobs_that_a_later_release_has_resumed_and_saved_go_on(me: Rank) -> None:
+    with stored_by("3b2bb46.resumed") as folder:
+        assert {path.name for path in folder.iterdir()} == BEGUN_BY.keys()
+        check_training_goes_on(me, "3b2bb46.resumed", folder)
+
+
+@on_ranks([Job(2)])
+def test_the_optimizer_gets_the_quasi_global_momentum_wherever_it_was_kept(me: Rank) -> None:
+    for release in (*RELEASES[:2], RELEASES[-1]):
+        with stored_by(release) as folder:
+            run, saved = restored_whole(me, "quasi_global", folder / "torch/quasi_global")
+        tracked = saved["gossip//replicas/qg_momentum"][: 4 * SIZES[0]]
+        assert run.optimizer.state[run.model[0]]["momentum_buffer"].numpy().tobytes() == tracked
+        was_in_optimizer = saved["optimizer//state/0/momentum_buffer"] == tracked
+        assert was_in_optimizer == (release != RELEASES[0])
+
+
+@pytest.mark.extended
+@on_ranks([Job(2)])
+def test_a_merge_says_if_the_momentum_had_another_meaning(me: Rank) -> None:
+    for release in RELEASES:
+        run = Training("quasi_global")
+        with stored_by(release) as folder, patch.object(messages, "warn") as warning:
+            case = folder / "torch/quasi_global"
+            hvd.restore(case, model=run.model, optimizer=run.optimizer, merge=True)
+        said = "outside of the optimizer" in str(warning.call_args_list)
+        assert said == (release == RELEASES[0] and me.rank == 0)
+
+
+@on_ranks([Job(2)])
+def test_an_old_schedule_keeps_its_momentum_before_the_phase_of_quasi_global(me: Rank) -> None:
+    weight = torch.nn.Parameter(torch.ones(2))
+    sgd, phases = torch.optim.SGD([weight], 0.1, momentum=0.5), {0: "gossip", 9: "quasi_global"}
+    gossip = hvd.DistributedOptimizer(sgd, method="schedule", phases=phases).gossip
+    for _ in range(2):
+        sgd.zero_grad()
+        weight.sum().backward()
+        sgd.step()
+        old = {**gossip.state_dict(), "version": 1}
+        del old["distances"]
+        gossip.load_state_dict(old)
+    assert sgd.state[weight]["momentum_buffer"].tolist() == [1.5, 1.5]
 
 
 @on_ranks([Job(3)])
 def test_three_nodes_go_on_from_the_mean_of_a_released_checkpoint(me: Rank) -> None:
-    from safetensors.torch import load_file
-
     run = Training("slowmo")
     with stored_by(RELEASES[-1]) as folder:
         case = folder / "torch/slowmo"
@@ -47,20 +157,29 @@ def test_three_nodes_go_on_from_the_mean_of_a_released_checkpoint(me: Rank) -> N
 
 
 @on_ranks([Job(2)])
+def test_checkpoints_of_method_auto_go_on_in_the_method_that_it_had_chosen(me: Rank) -> None:
+    with stored_by("3b2bb46.auto") as folder:
+        for case, schedule in SCHEDULES.items():
+            with scripted(schedule):
+                run, _ = restored_whole(me, "auto", folder / case)
+                present = run.optimizer.gossip._model.engine.tuner.state.present
+                chosen = "host" if case == "before_merge" else schedule[max(schedule)]
+                assert present == config_named(chosen), case
+                error = np.abs(run.step() - np.load(folder / case / f"next{me.rank}.npy")).max()
+                run.optimizer.gossip.drain()
+            assert max(me.gather(error)) < 1e-6, (case, error)
+
+
+@on_ranks([Job(2)])
 def test_checkpoints_of_the_first_method_auto_train_on_with_equal_replicas(me: Rank) -> None:
     """The mean of the replicas follows one process, since the gradients are linear."""
-    from safetensors.torch import load_file
-
     resumed = {"four_bits": "accurate-4", "gossip": "gossip"}
     with stored_by("8c80d1a.auto") as folder:
         for case in sorted(path.name for path in folder.iterdir()):
             with scripted({0: "host", STEPS + 2: "host"}):
-                run = Training("auto")
-                found = hvd.restore(folder / case, model=run.model, optimizer=run.optimizer)
-                present = run.optimizer.gossip.engine.tuner.state.present
+                run, _ = restored_whole(me, "auto", folder / case)
+                present = run.optimizer.gossip._model.engine.tuner.state.present
                 assert present == config_named(resumed.get(case, "host")), case
-                saved = load_file(found.path / f"node{me.rank:04}.safetensors")
-                assert torch.equal(run.model[1], saved["model//1"])
                 weights = [run.step() for _ in range(6)][-1]
             assert run.optimizer.gossip.round == STEPS + 6
             assert run.optimizer.gossip._model.uses_host
@@ -80,72 +199,3 @@ def in_one_process(steps: int):
         momentum = 0.9 * momentum + 2 * (weights - 0.7)
         weights = weights - 0.05 * momentum
     return weights
-
-
-def check_next_steps(me: Rank, releases) -> None:
-    for release in releases:
-        with stored_by(release) as folder:
-            for case in sorted((folder / "torch").iterdir()):
-                run = Training(case.name)
-                found = hvd.restore(case, model=run.model, optimizer=run.optimizer)
-                assert found is not None
-                assert torch.equal(found.extra, EXTRA)
-                error = np.abs(run.step() - np.load(case / f"next{me.rank}.npy")).max()
-                run.optimizer.gossip.drain()
-                assert max(me.gather(error)) < 1e-6, (release, case.name, error)
-
-
-@pytest.mark.extended
-@on_ranks([Job(2)])
-def test_a_merge_says_if_the_momentum_had_another_meaning(me: Rank) -> None:
-    for release in RELEASES:
-        run = Training("quasi_global")
-        with stored_by(release) as folder, patch.object(messages, "warn") as warning:
-            case = folder / "torch/quasi_global"
-            hvd.restore(case, model=run.model, optimizer=run.optimizer, merge=True)
-        said = "outside of the optimizer" in str(warning.call_args_list)
-        assert said == (release == RELEASES[0] and me.rank == 0)
-
-
-@on_ranks([Job(2)])
-def test_a_narrow_wire_goes_on_with_its_old_cells_also_after_the_next_save(me: Rank) -> None:
-    first, second = Training("int8"), Training("int8")
-    with stored_by("893e9b9") as folder:
-        hvd.restore(folder / "torch/int8", model=first.model, optimizer=first.optimizer)
-    second.optimizer.gossip.load_state_dict(first.optimizer.gossip.state_dict())
-    for gossip in (first.optimizer.gossip, second.optimizer.gossip):
-        gossip.drain()
-        cells = gossip.engine.ctx.grid("segments").chunks
-        assert max(cell.nbytes for cell in cells) == gossip.options.chunk_bytes
-
-
-@pytest.mark.extended
-@on_ranks([Job(2)])
-def test_the_momentum_stays_where_its_release_kept_it_also_after_the_next_save(me: Rank) -> None:
-    for release in RELEASES:
-        run = Training("quasi_global")
-        gossip, weight = run.optimizer.gossip, run.model[0]
-        with stored_by(release) as folder:
-            hvd.restore(folder / "torch/quasi_global", model=run.model, optimizer=run.optimizer)
-        gossip.load_state_dict(state := gossip.state_dict())
-        tracked = state["replicas"]["qg_momentum"].view(torch.float32)[: len(weight)]
-        run.step()
-        buffer = run.optimizer.state[weight]["momentum_buffer"]
-        is_local = torch.allclose(buffer, 0.9 * tracked + weight.grad, atol=1e-6)
-        assert is_local == holds_momentum(state) == (release == RELEASES[0])
-
-
-@on_ranks([Job(2)])
-def test_an_old_schedule_keeps_its_momentum_before_the_phase_of_quasi_global(me: Rank) -> None:
-    weight = torch.nn.Parameter(torch.ones(2))
-    sgd, phases = torch.optim.SGD([weight], 0.1, momentum=0.5), {0: "gossip", 9: "quasi_global"}
-    gossip = hvd.DistributedOptimizer(sgd, method="schedule", phases=phases).gossip
-    for _ in range(2):
-        sgd.zero_grad()
-        weight.sum().backward()
-        sgd.step()
-        old = {**gossip.state_dict(), "version": 1}
-        del old["distances"], old["state"]["phases"][1]["in_replicas"]
-        gossip.load_state_dict(old)
-    assert sgd.state[weight]["momentum_buffer"].tolist() == [1.5, 1.5]
-    assert holds_momentum(gossip.state_dict())

@@ -10,7 +10,6 @@ import torch
 
 from gossip_hvd.adapter.engine_factory import GossipSupport
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.saved_layout import layout_of_state
 from gossip_hvd.advice import either, name_of
 from gossip_hvd.buffer.blocks import (
     BlockFinder,
@@ -21,9 +20,10 @@ from gossip_hvd.buffer.blocks import (
 )
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.flights.backward import is_worth_predicting, why_it_blocks
+from gossip_hvd.engine.saving.checking import fingerprint
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
-from gossip_hvd.job.agreement import gather_values, require_agreement
+from gossip_hvd.job.agreement import gather_if_different, gather_values, require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.methods.plan import BACKWARD, GRADIENTS
@@ -109,6 +109,10 @@ class TrainedParameters:
         """Order and segments of the parameters that require gradients now, and of their copies."""
         return with_copies(self._cut(blocks_of), self.copies.of(self._laid_out()))
 
+    def _earlier_layout(self) -> Layout:
+        """The layout in which the first releases have saved these parameters."""
+        return self._cut(blocks_of_whole_names)
+
     def _cut(self, finder: BlockFinder) -> Layout:
         fields = [field_of(name, self._part(p, p)) for name, p in self._laid_out().items()]
         if not fields:
@@ -138,11 +142,10 @@ class TrainedParameters:
         if not self._is_built:
             check_memory(model, memory, [*by_name.values()], self._optimizer.itself)
         overlaps = self._overlaps and is_worth_predicting(layout)
-        model.build(layout, memory, GossipSupport(overlaps), state)
+        model.build(layout, memory, GossipSupport(overlaps), [self._earlier_layout()], state)
         self._is_built = True
         self._memory = memory
         self._unfrozen = [p.requires_grad for p in self.names]
-        self._lacks_copies = len(sent) < len(copies)
         self.of_fields = [copies[n].parameter if n in copies else by_name[n] for n in names]
         self._gradients: ReadyGradients | None = None
         self._predictions: ReadyGradients | None = None
@@ -192,7 +195,7 @@ class TrainedParameters:
     @property
     def changed(self) -> bool:
         """Whether parameters were added, frozen or unfrozen since the engine was built."""
-        return self._unfrozen != [p.requires_grad for p in self.names] or self._lacks_copies
+        return self._unfrozen != [p.requires_grad for p in self.names]
 
     def rebuild(self) -> None:
         """Make the engine anew if parameters were added, frozen or unfrozen; on all ranks."""
@@ -214,16 +217,19 @@ class TrainedParameters:
         listed = ", ".join(changed[:NAMED]) or "trains the same"
         return f"{RETRAINING} (rank {self._model.session.world.rank} now {listed}{more})"
 
-    def take_layout_of(self, state: Mapping[str, Any]) -> bool:
-        """Change to the layout of a saved state, if a version has cut this model so; all call.
+    def rebuild_for(self, state: Mapping[str, Any]) -> bool:
+        """Make the engine anew if parameters have changed to those of a saved state; all call.
 
-        Older segments stay, so the run goes on as it would have. The optimizer's copies of the
-        weights are added by the next ``rebuild``.
+        Returns whether it has. Unlike ``rebuild`` it changes no weight, since they were loaded.
         """
-        known = self.layout(), self._cut(blocks_of_whole_names)
-        if (layout := layout_of_state(self._model, state, known)) is not None:
+        layout = self.layout()
+        saved = f"{state.get('layout')}" if isinstance(state, Mapping) else ""
+        fits = self.changed and saved in map(fingerprint, (layout, self._earlier_layout()))
+        if gather_if_different(self._model.session.world, fits and saved, "saved layouts"):
+            return False
+        if fits:
             self.build(layout, state)
-        return layout is not None
+        return fits
 
     def add(self, new: Sequence[torch.Tensor]) -> list[Named]:
         """Name more parameters; they are exchanged from the next ``rebuild`` on."""

@@ -21,6 +21,7 @@ from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.advice import either, name_of
 from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.errors import CheckpointError
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
@@ -118,7 +119,6 @@ class TorchGossip(Gossip):
         self._training = Training(make_model, wrapped, named, reduction, segments, examination)
         self._model = self._training.model
         self._training.parameters.offered = offered
-        self._take_layout_of = self._training.parameters.take_layout_of
         self._training.attach(self)
 
     def report_loss(self, loss: float | torch.Tensor) -> None:
@@ -277,7 +277,13 @@ class TorchGossip(Gossip):
             >>> optimizer.gossip.round
             0
         """
-        super().load_state_dict(_arrays_as(_bytes_of, state))
+        plain = _arrays_as(_bytes_of, state)
+        try:
+            super().load_state_dict(plain)
+        except CheckpointError:  # on all ranks
+            if not self._training.parameters.rebuild_for(plain):
+                raise
+            super().load_state_dict(plain)
         if isinstance(early := self._training.parameters.early, Predictions):
             own = state["rank"] == self._model.engine.rank
             early.restore(state.get("prediction") if own else None)
