@@ -63,7 +63,7 @@ def check_training_goes_on(me: Rank, release: str, folder: Path) -> None:
     for case in sorted(folder.iterdir()):
         run, _ = restored_whole(me, case.name, case)
         if case.name.startswith("sparse") and release in FIRST_SPARSE_RULE:
-            check_one_shared_model_trains(me, run)
+            check_like_a_new_sparse_job(me, run, case.name)
             continue
         error = np.abs(run.step() - np.load(case / f"next{me.rank}.npy")).max()
         run.optimizer.gossip.drain()
@@ -71,15 +71,18 @@ def check_training_goes_on(me: Rank, release: str, folder: Path) -> None:
         assert max(me.gather(error)) < tolerance, (release, case.name, error)
 
 
-def check_one_shared_model_trains(me: Rank, run: Training) -> None:
-    before = run.optimizer.gossip.state_dict()
-    for _ in range(10):
-        run.step()
-    after = run.optimizer.gossip.state_dict(drain=True)
-    assert (after["round"], after["state"]["version"]) == (before["round"] + 10, 2)
-    then, now = (state["arrays"]["shared"].view(torch.float32) for state in (before, after))
-    assert len(set(me.gather(now.numpy().tobytes()))) == 1
-    assert 0 < (now - then).abs().mean() < 0.5
+def check_like_a_new_sparse_job(me: Rank, run: Training, case: str) -> None:
+    """All nodes share one model, which has moved about as far as in a job that begins today."""
+
+    def shared_after_13_rounds(one: Training) -> np.ndarray:
+        while one.optimizer.gossip.round < 13:
+            one.step()
+        return one.optimizer.gossip.state_dict(drain=True)["arrays"]["shared"].numpy().view("f4")
+
+    start = np.concatenate([np.pad(np.arange(n) % 7 / 8, (0, -n % 16)) for n in SIZES])
+    resumed, new = shared_after_13_rounds(run), shared_after_13_rounds(Training(case))
+    assert len(set(me.gather(resumed.tobytes()))) == 1
+    assert np.abs(resumed - start).mean() == pytest.approx(np.abs(new - start).mean(), rel=0.25)
 
 
 @on_ranks([Job(2)])
