@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import copy
+from contextlib import suppress
 from unittest.mock import patch
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
-from repeats import repeats
 
 from gossip_hvd import messages
 from gossip_hvd.buffer.layout import Field, Layout
@@ -169,24 +166,16 @@ def dictionaries(value):
     return [value, *inner] if value else inner
 
 
-@pytest.mark.parametrize("case", range(3))
-def test_any_damage_to_an_old_state_is_named_or_harmless(case):
-    engine, whole = list(old_states())[case]
-    assert checked(whole, engine, EARLIER).round == 3
+def test_any_damage_to_an_old_state_is_named_or_harmless():
     damages = [None, True, -1, 1.5, "", [], [[]], {}, {"a": 1}, np.zeros(3, np.uint8)]
-
-    @settings(max_examples=repeats(300), deadline=None)
-    @given(st.data())
-    def check(data):
-        state = copy.deepcopy(whole)
-        inside = data.draw(st.sampled_from(dictionaries(state)))
-        del inside[key := data.draw(st.sampled_from(sorted(inside)))]
-        if data.draw(st.booleans()):
-            inside[key] = data.draw(st.sampled_from(damages))
-        try:
-            found = checked(state, engine, EARLIER)
-        except CheckpointError:
-            return
-        assert found.round == 3
-
-    check()
+    for engine, state in old_states():
+        assert checked(state, engine, EARLIER).round == 3
+        for inside in dictionaries(state):
+            whole = dict(inside)
+            for key in whole:
+                del inside[key]
+                for damage in ({}, *({key: one} for one in damages)):
+                    inside.update(damage)
+                    with suppress(CheckpointError):
+                        assert checked(state, engine, EARLIER).round == 3
+                inside.update(whole)

@@ -70,7 +70,7 @@ def migrated(
         _convert_lr_correction(plain)
         _convert_sparse(plain, engine)
     for layout in earlier_layouts:
-        if plain.get("layout") == fingerprint(layout) != fingerprint(engine.layout):
+        if take(plain, "layout", str) == fingerprint(layout) != fingerprint(engine.layout):
             _convert_layout(plain, layout, engine)
     has_momentum = holds_momentum(saved) and take(saved, "begun", bool)
     return plain, _take_momentum(plain, engine.method) if has_momentum else {}
@@ -130,7 +130,7 @@ def _convert_lr_correction(plain: Plain) -> None:
 def _convert_sparse(plain: Plain, engine: Engine) -> None:
     """Version 1 of the rule has the same shared model and residual as version 2, and no lead."""
     method = engine.method
-    if not (isinstance(method, Sparse) and plain.get("method") == method.name):
+    if not (isinstance(method, Sparse) and take(plain, "method", str) == method.name):
         return
     options, state = take(plain, "options", dict), take(plain, "state", dict)
     if "version" not in state:  # Release 0.3.0 had fewer options, and SGD's gain as a number.

@@ -41,7 +41,7 @@ from gossip_hvd.methods.contract import Context, State, restored
 from gossip_hvd.methods.drift_correction import AHEAD
 from gossip_hvd.methods.plan import Round
 from gossip_hvd.methods.recipes import AUTO
-from gossip_hvd.methods.sparse import Sparse
+from gossip_hvd.methods.sparse import MILDEST, STRONGEST, Sparse
 from gossip_hvd.tuning.config import ExchangeConfig
 
 VERSION = 3
@@ -249,6 +249,8 @@ def checked(plain: Any, engine: Engine, earlier_layouts: Sequence[Layout] = ()) 
     _require_stripes(plain, len(ctx.shard))
     state = take(plain, "state", Mapping)
     _require_state(engine.state, state, "state")
+    if isinstance(method, Sparse) and not MILDEST <= state["ratio"] <= STRONGEST:
+        raise CheckpointError(f"the saved state.ratio is {state['ratio']}.")
     begun = take(plain, "begun", bool)
     replicas = _arrays(plain, "replicas", ctx.values.replicas) if own else {}
     snapshot = _read_snapshot(plain, engine, number, state)
