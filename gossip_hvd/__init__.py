@@ -23,8 +23,8 @@ from gossip_hvd.horovod_only import HorovodOnlyFinder
 
 __version__ = "0.11.0"
 
-if sys.platform == "win32":
-    raise ImportError("gossip_hvd does not run on Windows itself: install and run it inside WSL 2.")
+if sys.platform != "linux":
+    raise ImportError("gossip_hvd runs on Linux only. On Windows, install it inside WSL 2.")
 
 sys.meta_path.append(HorovodOnlyFinder())
 
