@@ -85,7 +85,7 @@ def warn(
             return
     may_repeat = not once and once_for is None
     if speaks(where) and (may_repeat or _is_new(topic, once_for)):
-        _log_without_blocking(logging.WARNING, topic, text)
+        _log_without_blocking(_log.warning, topic, text)
 
 
 def inform(topic: str, text: str, *, where: Where = "rank", once: bool = False) -> None:
@@ -98,7 +98,7 @@ def inform(topic: str, text: str, *, where: Where = "rank", once: bool = False) 
     if not speaks(where) or (once and not _is_new(topic)):
         return
     if any(not isinstance(handler, logging.NullHandler) for handler in _handlers(logging.INFO)):
-        _log_without_blocking(logging.INFO, topic, text)
+        _log_without_blocking(_log.info, topic, text)
     elif _log.level <= logging.INFO and _log.propagate and _passes_filters(topic, text):
         show(text)
 
@@ -120,7 +120,7 @@ def fail(text: str) -> None:
     handlers = _stderr_handlers()
     for handler in handlers:
         handler.addFilter(note)  # As the last filter, it sees only what all others let pass.
-    _log_without_blocking(logging.ERROR, "failure", text)
+    _log_without_blocking(_log.error, "failure", text)
     for handler in handlers:
         handler.removeFilter(note)
     if not any(getattr(record, "topic", "") == "failure" for record in written):
@@ -129,12 +129,14 @@ def fail(text: str) -> None:
 
 def detail(text: str) -> None:
     """Log a line that only users see who have asked for the level ``INFO``."""
-    _write_record(logging.INFO, "detail", text)
+    if _log.isEnabledFor(logging.INFO):
+        _write_record(_log.info, "detail", text)
 
 
 def debug(text: str) -> None:
     """Log a line that only users see who have asked for the level ``DEBUG``."""
-    _write_record(logging.DEBUG, "debug", text)
+    if _log.isEnabledFor(logging.DEBUG):
+        _write_record(_log.debug, "debug", text)
 
 
 def speaks(where: Where) -> bool:
@@ -190,15 +192,14 @@ def _is_new(topic: str, once_for: object = None) -> bool:
     return is_new
 
 
-def _log_without_blocking(level: int, topic: str, text: str) -> None:
+def _log_without_blocking(log: Callable[..., None], topic: str, text: str) -> None:
     _log.disabled = False
-    streams.call_with_timeout(lambda: _write_record(level, topic, text))
+    streams.call_with_timeout(lambda: _write_record(log, topic, text))
 
 
-def _write_record(level: int, topic: str, text: str) -> None:
-    if _log.isEnabledFor(level):
-        with suppress(Exception), streams.own_line():
-            _log.log(level, f"{PREFIX}{text}", extra={"topic": topic})
+def _write_record(log: Callable[..., None], topic: str, text: str) -> None:
+    with suppress(Exception), streams.own_line():
+        log(f"{PREFIX}{text}", extra={"topic": topic})
 
 
 def _passes_filters(topic: str, text: str) -> bool:
