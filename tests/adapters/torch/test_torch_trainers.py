@@ -98,6 +98,7 @@ def test_accelerate_follows_a_job_that_loses_a_node() -> None:
 TRAINER_LOSING = """
 import os, signal, sys, torch, transformers
 import gossip_hvd.torch as hvd
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.torch.distributed import init_process_group
 from gossip_hvd.torch.transformers import attach
 
@@ -120,6 +121,10 @@ args = transformers.TrainingArguments(
     use_cpu=True, disable_tqdm=True, report_to="none",
 )
 net, rows = Net(1, 1), [{"row": torch.tensor(i / 24)} for i in range(24)]
+try:
+    attach(transformers.Trainer(net, args, train_dataset=rows), data="own").train()
+except ConfigError as error:
+    assert "meet by address" in str(error) and not seen
 attach(transformers.Trainer(net, args, train_dataset=rows, eval_dataset=rows)).train()
 (first, of_first), (second, of_second) = hvd.allgather_object((net.weight.item(), seen))
 assert first == second and len({*of_first, *of_second}) == 16

@@ -70,8 +70,9 @@ def attach(trainer: T, *, data: Data = "auto", same_batch: bool | None = None, *
     Args:
         trainer: a ``Trainer``, or one that derives from it, such as TRL's ``SFTTrainer``.
         data: ``"shared"`` if all machines have the same training data, which they then divide.
-            ``"own"`` if each has data of its own, which it reads completely. By default the
-            machines compare the lengths and a few samples of their data sets.
+            ``"own"`` if each has data of its own, which it reads completely; the machines must
+            then meet by address. By default they compare the lengths and a few samples of their
+            data sets.
         same_batch: whether the job is the training that one machine would do: each step has the
             rows that it would have there, and the machines divide them. Otherwise each machine
             keeps its batch, as under DDP. By default it is whether ``run`` has ``--same-batch``.
@@ -143,6 +144,13 @@ class GossipTrainer(_Trainer):  # type: ignore[misc]
         ddp.init(**{name: options[name] for name in OF_INIT if name in options})
         if wants_same_batch(options.get("same_batch")):
             require_own_launch(self.args.world_size)
+        spans_nodes = self.args.world_size > len(session.current().node_ranks)
+        if self._gossip_setup.data == "own" and spans_nodes:
+            raise ConfigError(
+                "data='own' needs machines that meet by address. Under one launcher the trainer "
+                "divides one data set among all ranks. Start each machine with `gossip_hvd run`, "
+                "or leave data out."
+            )
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Train; a checkpoint need be on one of the machines only."""
