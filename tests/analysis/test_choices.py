@@ -17,6 +17,7 @@ from gossip_hvd.adapter import options
 from gossip_hvd.adapter.effects import of_rounds
 from gossip_hvd.analysis.costs.advice import among
 from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD, STEPS_ALONE
+from gossip_hvd.analysis.costs.speeds import lead_seconds
 from gossip_hvd.cli import main
 from gossip_hvd.costs import Job, Speeds, Study, in_sites, predict, recommend
 from gossip_hvd.engine.arithmetic.applying import NAN_POLICIES
@@ -29,7 +30,6 @@ from gossip_hvd.methods import (
     GossipPGA,
     RoundedAllReduce,
     Schedule,
-    Sparse,
     method_of,
 )
 from gossip_hvd.methods.drift_correction import DriftCorrection
@@ -394,10 +394,9 @@ def test_plan_does_not_compare_one_machine_with_itself(capsys) -> None:
 
 
 @pytest.mark.parametrize(("pcie", "seconds"), [(None, 25e6 * 2e-9), (25e9, 0)])
-def test_only_a_method_with_a_lead_pays_for_it_and_only_on_a_cpu(pcie, seconds) -> None:
-    job, speeds = Job.of(4, 2, 100_000_000, 1.0, 1, pcie=pcie), Speeds.of_link(1e9)
-    old, new = (predict(Sparse(version=v), job, speeds, "delayed").seconds for v in (1, 2))
-    assert new - old == pytest.approx(seconds, abs=1e-6)
+def test_a_lead_costs_time_only_on_a_cpu(pcie, seconds) -> None:
+    job = Job.of(4, 2, 100_000_000, 1.0, 1, pcie=pcie)
+    assert lead_seconds(job) == pytest.approx(seconds, abs=1e-6)
 
 
 @pytest.mark.extended(except_rows="crossover|_pga|_aga|gossipgrad")
