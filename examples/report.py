@@ -33,7 +33,7 @@ def options(description: str, epochs: int, *, curve: bool = False) -> argparse.A
         const=True,
         help="give the steps the length that they have under all-reduce",
     )
-    parser.add_argument("--scope", help="the ranks in one Horovod: node (the default) or world")
+    parser.add_argument("--scope", help="the ranks in one Horovod: auto, node or world")
     parser.add_argument(
         "--node-size", type=int, help="number of ranks of a node (by default those of a machine)"
     )

@@ -41,7 +41,7 @@ class StallError(GossipError, TimeoutError):
     """A wait that took longer than its limit, or whose peer has left the job.
 
     Raised on the rank that waits; names rank, round, segment and peer. Look at the peer's output
-    first. If it was only slow, raise ``GOSSIP_HVD_STALL_TIMEOUT`` (seconds).
+    first. If it was only busy, raise ``GOSSIP_HVD_SHUTDOWN_TIMEOUT`` (seconds).
     """
 
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 KEEP = "Keep `horovod` in this import"
 REMEDIES = {
-    **dict.fromkeys(("common", "runner", "tensorflow.util"), f"{KEEP}."),
+    **dict.fromkeys(("common", "runner", "tensorflow.util", "tensorflow.data"), f"{KEEP}."),
     **dict.fromkeys(
         ("tensorflow.gradient_aggregation", "tensorflow.gradient_aggregation_eager"),
         "Give DistributedOptimizer the argument backward_passes_per_step.",
     ),
-    "tensorflow.data": f"{KEEP}, and call hvd.init(horovod_scope='world').",
 }
 """By the module's name below ``horovod``."""
 

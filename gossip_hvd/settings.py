@@ -120,7 +120,7 @@ def _name_of(known: Collection[str], **others: str) -> Callable[[str], str]:
     return parse
 
 
-SCOPES = ("node", "world")
+SCOPES = ("auto", "node", "world")
 LOSSES = ("abort", "continue")
 SWITCH = ("on", "off")
 OFFLOADS = ("auto", "always")
@@ -132,7 +132,7 @@ _switch = _name_of(SWITCH, **{"1": "on", "true": "on", "0": "off", "false": "off
 
 VARIABLES: dict[str, Variable] = {
     "SCOPE": Variable(
-        _name_of(SCOPES), "node", " or ".join(SCOPES), "ranks that share one Horovod", SCOPES
+        _name_of(SCOPES), "auto", "auto, node or world", "ranks that share one Horovod", SCOPES
     ),
     "NODE_SIZE": Variable(_positive, None, "a number of ranks", "ranks of a virtual node"),
     "SITES": Variable(
@@ -186,7 +186,7 @@ VARIABLES: dict[str, Variable] = {
         _seconds_or_never,
         3600.0,
         "a number of seconds, or never",
-        "how long a rank that has ended waits for others",
+        "how long a rank waits for one that is busy",
     ),
     "LOG": Variable(
         _name_of(LEVELS, trace="debug", warn="warning", critical="error", fatal="error"),
@@ -396,9 +396,13 @@ def _text(name: str, environ: Mapping[str, str] | None = None) -> str:
 def busy_limit() -> float:
     """Seconds for which a rank waits for another one that is alive and busy.
 
-    It is 0 under a single launcher, where only the stall timeout counts.
+    Under a single launcher there is no limit by default, as with Horovod. If the user has given
+    Horovod's own limit, being busy is no excuse.
     """
-    return float(setting("SHUTDOWN_TIMEOUT")) if given("MEET") or given("NODES") else 0.0
+    if not given("STALL_TIMEOUT") and _seconds_of_horovod(os.environ, "SHUTDOWN_TIME_SECONDS"):
+        return 0.0
+    has_limit = given("SHUTDOWN_TIMEOUT") or given("MEET") or given("NODES")
+    return float(setting("SHUTDOWN_TIMEOUT")) if has_limit else float("inf")
 
 
 def stall_limits(environ: Mapping[str, str] | None = None) -> tuple[float, float]:

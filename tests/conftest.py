@@ -48,7 +48,7 @@ WHOLE = (
 OF_LAUNCHERS = ("OMPI_COMM_WORLD_SIZE", "OMPI_UNIVERSE_SIZE", "PMIX_NAMESPACE")
 """Variables that Open MPI sets in its ranks, also in a process that has started it by itself."""
 
-JOB = re.compile(r"(\d+)x\w+-(?:node|world)(-tensorflow|-keras-torch)?(?:-sites-\S+)?\]$")
+JOB = re.compile(r"(\d+)x\w+-(?:auto|node|world)(-tensorflow|-keras-torch)?(?:-sites-\S+)?\]$")
 """Matches the end of a test's id. Its groups, the ranks and the adapter, identify a launch."""
 
 

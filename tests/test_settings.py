@@ -13,12 +13,12 @@ from repeats import repeats
 
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.errors import ConfigError, GossipError, unknown
-from gossip_hvd.job.environment import horovod_limits
 from gossip_hvd.settings import (
     LONGEST,
     PREFIX,
     SCOPES,
     VARIABLES,
+    busy_limit,
     refuse_unknown,
     setting,
     stall_limits,
@@ -282,16 +282,20 @@ def test_an_invalid_limit_of_horovod_is_an_error_that_names_it(name: str, text: 
         stall_limits({name: text})
 
 
-@pytest.mark.parametrize("environ", [environ for environ, _ in LIMITS])
-def test_horovods_own_stall_check_is_off_only_if_the_user_switches_it_off(
-    environ: dict[str, str],
+@pytest.mark.parametrize(
+    ("environ", "seconds"),
+    [
+        ({}, INF),
+        ({"GOSSIP_HVD_STALL_TIMEOUT": "5"}, INF),
+        ({"GOSSIP_HVD_SHUTDOWN_TIMEOUT": "50"}, 50),
+        ({"GOSSIP_HVD_MEET": "a:29500"}, 3600),
+        ({SHUTDOWN: "0"}, INF),
+        ({SHUTDOWN: "30"}, 0),
+    ],
+)
+def test_a_busy_rank_has_no_limit_unless_one_is_given(
+    environ: dict[str, str], seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Horovod ignores a time limit that is shorter than the time of its warning."""
-    warn, stop = stall_limits(environ)
-    found = horovod_limits(warn, stop)
-    if warn == stop == INF:
-        assert found == {DISABLE: "1"}
-        return
-    assert found[DISABLE] == "0"
-    assert int(found[SHUTDOWN]) == (0 if stop == INF else stop)
-    assert stop == INF or int(found[CHECK]) <= math.ceil(stop / 4) <= int(found[SHUTDOWN])
+    for name, value in environ.items():
+        monkeypatch.setenv(name, value)
+    assert busy_limit() == seconds

@@ -104,8 +104,7 @@ def launch(
     case = cases[0]
     entrant = ENTRANTS[case.entrant]
     variables = {} if entrant.gossips else dict(TUNED)
-    uses_horovod = not entrant.gossips or entrant.options.get("method") == "auto"
-    if uses_horovod and (case.sleep or not case.megabits):
+    if case.sleep or not case.megabits:
         variables |= CYCLE
     if not entrant.gossips and case.megabits:
         variables |= RING

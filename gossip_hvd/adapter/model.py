@@ -39,6 +39,7 @@ from gossip_hvd.engine.progress import Operation, Steps
 from gossip_hvd.engine.saving.state import begin_at
 from gossip_hvd.errors import BrokenOffError, ConfigError
 from gossip_hvd.job.context import Session
+from gossip_hvd.job.session import shut_down_first_at_exit
 from gossip_hvd.methods import AllReduce, Method
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.transport.recorder import Recorder
@@ -125,9 +126,10 @@ class Model:
             corrected_model=self.number if self.corrects_lr else None,
         )
         self.driver = RoundDriver(self._record)
-        self.host, self._compresses = HostReduction(self.key), arguments.compression == "fp16"
+        self.host, self._compresses = HostReduction(), arguments.compression == "fp16"
         self.listeners = StepListeners(LastMerge(), JobListener(), ReplicaDrift(merging))
         self.first_meeting = FirstMeeting(keeps=current.world.rank == 0, steps_later=steps_later)
+        shut_down_first_at_exit()
         current.watch.activity.add_recorder(self._record)
         if current.observation is not None:
             current.observation.hear(self._record)
@@ -167,7 +169,13 @@ class Model:
     @property
     def delegated(self) -> bool:
         """Whether Horovod itself averages the gradients of all ranks, so that no round runs."""
-        return self.method.by_horovod and self.session.scope == "world"
+        return self.session.delegates(self.method)
+
+    @property
+    def spans_all_ranks(self) -> bool:
+        """Whether every reduction is one of Horovod over all ranks, which its ``join`` serves."""
+        is_one_node = self.session.scope == "world" and self.session.roster.stays_alone
+        return self.delegated or is_one_node
 
     @property
     def present_method(self) -> Method:
@@ -175,6 +183,11 @@ class Model:
         if not self.options.is_auto_method:
             return self.method
         return AllReduce() if self._built is None else self._built.method
+
+    @property
+    def is_out_of_data(self) -> bool:
+        """Whether this rank only follows the steps of others; see ``out_of_data``."""
+        return self.engine.tuner.is_out_of_data
 
     @property
     def uses_host(self) -> bool:

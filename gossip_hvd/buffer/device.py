@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
@@ -120,6 +120,29 @@ class Stopwatch:
         if start.timestamp is None or not (end.done() and start.done()):
             return None
         return max(0.0, start.timestamp.elapsed_time(end.timestamp) / 1000)
+
+
+class DeviceStep(NamedTuple):
+    """A training step on a GPU, in which the host library has averaged the gradients.
+
+    Attributes:
+        before: the end of the previous step's average; None in the first step.
+        computed: the end of backward.
+        averaged: the end of this step's average.
+    """
+
+    before: Event | None
+    computed: Event
+    averaged: Event
+
+    def seconds(self) -> tuple[float, float]:
+        """Wait until the GPU has ended the step; return its computation and its wait."""
+        self.averaged.wait()
+        start, middle = (self.before or self.computed).timestamp, self.computed.timestamp
+        assert start is not None
+        assert middle is not None
+        computed, waited = start.elapsed_time(middle), middle.elapsed_time(self.averaged.timestamp)
+        return computed / 1000, waited / 1000
 
 
 class Device(ABC):

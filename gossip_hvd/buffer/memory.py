@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, Protocol
 
@@ -28,6 +28,13 @@ Bytes = NDArray[Any]
 
 
 PADDING = np.zeros(ALIGN, np.uint8)
+
+
+def aligned_bytes(nbytes: int, allocate: Callable[..., Bytes] = np.empty) -> Bytes:
+    """Return new memory that TensorFlow can use as a tensor without copying it."""
+    raw = allocate(nbytes + ALIGN, np.uint8)
+    start = -raw.ctypes.data % ALIGN
+    return raw[start : start + nbytes]
 
 
 class Memory(Protocol):

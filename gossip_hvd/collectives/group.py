@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.buffer.memory import Bytes, aligned_bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.collectives.arithmetic import combine
 from gossip_hvd.transport import EAGER
@@ -269,7 +269,7 @@ class Group:
             counts: rows of every rank.
         """
         cuts = _ends(count * width for count in counts)
-        out = np.empty(cuts[-1], np.uint8)
+        out = aligned_bytes(cuts[-1])
         if out.size <= (LARGEST if self._host_count == 1 else min(LARGEST, BATCH)):
             self._comm.Allgatherv([rows, self._mpi.BYTE], [out, _table(cuts), self._mpi.BYTE])
             return out
@@ -288,7 +288,7 @@ class Group:
         """
         sends = _ends(count * width for count in splits[self.rank])
         receives = _ends(row[self.rank] * width for row in splits)
-        out = np.empty(receives[-1], np.uint8)
+        out = aligned_bytes(receives[-1])
         most = max(map(sum, (*splits, *zip(*splits, strict=True))))  # the same on all ranks
         if most * width <= (LARGEST if self._host_count == 1 else min(LARGEST, BATCH)):
             self._comm.Alltoallv(

@@ -23,6 +23,9 @@ from typing import NamedTuple
 TAIL = 256
 """Steps that a rank remembers: how far it may be behind when it joins."""
 
+CONFIRMED = "confirmed"
+"""In place of an optimizer's key: all ranks that still have data know that this one has joined."""
+
 
 class StepReport(NamedTuple):
     """The latest steps of a rank, for rank 0.
@@ -118,6 +121,7 @@ class JoinedRanks:
         self._steps: dict[int, str] = {}  # which optimizer made each step
         self._last: dict[int, int] = {}  # each rank's last step, made or followed
         self._confirmed: dict[int, int] = {}
+        self._told: set[int] = set()  # who has got ``CONFIRMED``
 
     def join(self, rank: int, last: int = 0) -> Joined:
         """Note that a rank has joined: after the steps that it has reported, or else ``last``."""
@@ -144,6 +148,9 @@ class JoinedRanks:
         """For each rank that has joined, its new steps, once all ``busy`` ranks have confirmed."""
         known = min((self._confirmed.get(rank, 0) for rank in busy), default=len(self.order))
         for rank in self.order[:known]:
+            if rank not in self._told:
+                self._told.add(rank)
+                yield rank, Follow(CONFIRMED)
             while (optimizer := self._steps.get(self._last[rank] + 1)) is not None:
                 self._last[rank] += 1
                 yield rank, Follow(optimizer)
@@ -157,6 +164,7 @@ class JoinedRanks:
         self._steps.clear()
         self._last.clear()
         self._confirmed.clear()
+        self._told.clear()
         if behind:
             return (
                 f"join: ranks {behind} were more than {TAIL} steps behind when they joined, and "

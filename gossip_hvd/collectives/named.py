@@ -13,13 +13,12 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-import numpy as np
-
+from gossip_hvd.buffer.memory import aligned_bytes
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.collectives.joining import StepCounter, StepReport
+from gossip_hvd.collectives.joining import CONFIRMED, StepCounter, StepReport
 from gossip_hvd.collectives.request import Request, Response, request_for
 from gossip_hvd.failures.children import refuse_in_child
-from gossip_hvd.failures.waits import Facts, errands, waiting
+from gossip_hvd.failures.waits import Calls, Facts, errands, waiting
 from gossip_hvd.transport import PAUSE
 
 MARGIN = 5.0
@@ -80,7 +79,7 @@ class NamedOperations(ABC):
         """Submit contiguous arrays and wait; returns new ones in their shapes, and the handle."""
         flat, shapes = [array.reshape(-1) for array in arrays], [array.shape for array in arrays]
         same = kind in ("allreduce", "broadcast")
-        outputs = [np.empty_like(array) for array in flat] if same else []
+        outputs = [aligned_bytes(one.nbytes).view(one.dtype) for one in flat] if same else []
         handle = self.submit(kind, name, flat, shapes, outputs, awaited=True, **details)
         pairs = zip(handle.wait(), shapes, strict=False)  # ``alltoall`` also gives its splits.
         return [one.reshape(shape if same else (-1, *shape[1:])) for one, shape in pairs], handle
@@ -97,6 +96,11 @@ class NamedOperations(ABC):
             self._report([report])
         return report.first
 
+    @property
+    def steps(self) -> int:
+        """How many steps this rank has made or followed."""
+        return self._steps.count
+
     def shadowed(self, step: int, ranks: Iterable[int]) -> bool:
         """Whether any of these ranks has joined before this step, and only follows it.
 
@@ -105,18 +109,24 @@ class NamedOperations(ABC):
         joined = self._steps.joined
         return any(joined.get(rank, step) < step for rank in ranks)
 
-    def join(self, follow: Callable[[str], None]) -> tuple[int, ...]:
+    def join(
+        self, follow: Callable[[str], None], on_confirmed: Callable[[], None] = lambda: None
+    ) -> tuple[int, ...]:
         """Say that this rank is out of data; returns once all ranks have said so.
 
         Args:
             follow: repeats one step of the optimizer with the given key, which calls ``step``.
+            on_confirmed: is called before that, once all ranks know that this one has joined.
 
         Returns:
             All ranks, in the order in which they joined.
         """
         handle = self._begin_to_join()
         while (key := self._next_to_follow()) is not None:
-            follow(key)
+            if key == CONFIRMED:
+                on_confirmed()
+            else:
+                follow(key)
         handle.wait()
         assert handle.response is not None
         return handle.response.joined
@@ -147,12 +157,9 @@ class NamedOperations(ABC):
     def _begin_to_join(self) -> Handle:
         """Let the other ranks know that this one is out of data."""
 
-    def count_request(self) -> Place | None:
-        """Count a request for an operation over all ranks, also one that Horovod carries out."""
+    def count_horovod_request(self) -> Place | None:
+        """Count a request for an operation over all ranks that Horovod carries out."""
         return None
-
-    def count_complete(self, place: Place | None) -> None:  # noqa: B027
-        """Note that all ranks have asked for the operation at this place."""
 
     def renumber(self) -> None:  # noqa: B027
         """Count from the start again, if some ranks can have made fewer calls."""
@@ -164,25 +171,46 @@ class NamedOperations(ABC):
         """Free what the operations hold, once all ranks have left."""
 
 
+class Requests:
+    """Counts one rank's requests for operations over all ranks, to find deadlocks.
+
+    Attributes:
+        calls: what this rank tells the others.
+        partners: the other ranks.
+        complete: how many of the operations all ranks have asked for.
+    """
+
+    def __init__(self, key: str, partners: tuple[int, ...]) -> None:
+        self.calls, self.partners, self.complete = Calls(key), partners, 0
+
+    def count(self) -> Place:
+        """Count one more request."""
+        self.calls.begun += 1
+        return Place(self, self.complete + 1)
+
+
 class Place(NamedTuple):
-    """Shows which ranks have not asked for an operation over all ranks, to find deadlocks.
+    """Shows which ranks have not asked for an operation over all ranks.
 
     All ranks have asked for the operations that were complete before this one was submitted. A rank
     that has asked for no more than those has not asked for this one, whatever their order.
 
     Attributes:
-        key: of the ``Calls`` that count the requests of each rank.
+        requests: have counted it.
         sequence: one more than the number of those complete operations.
-        partners: the other ranks.
     """
 
-    key: str
+    requests: Requests
     sequence: int
-    partners: tuple[int, ...]
 
     def added_to(self, facts: Facts) -> Facts:
         """Return the facts of a wait for this operation."""
-        return replace(facts, key=self.key, sequence=self.sequence, partners=self.partners)
+        key, partners = self.requests.calls.key, self.requests.partners
+        return replace(facts, key=key, sequence=self.sequence, partners=partners)
+
+    def complete(self) -> None:
+        """Note that all ranks have asked for the operation."""
+        self.requests.complete += 1
 
 
 class Handle:

@@ -43,13 +43,13 @@ from gossip_hvd.collectives.encoding import decode_requests, decode_responses, e
 from gossip_hvd.collectives.executor import Asked, Executor
 from gossip_hvd.collectives.inline import is_small, packed
 from gossip_hvd.collectives.joining import Joined, Notice, StepCounter, StepReport
-from gossip_hvd.collectives.named import Handle, NamedOperations, Place
+from gossip_hvd.collectives.named import Handle, NamedOperations, Place, Requests
 from gossip_hvd.collectives.request import Request, Response
 from gossip_hvd.errors import OperationError
+from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.exits import end_with
 from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.threads import start_thread
-from gossip_hvd.failures.waits import Calls
 from gossip_hvd.failures.watch import Watch
 from gossip_hvd.transport.mpi import Post
 from gossip_hvd.transport.world import World
@@ -127,9 +127,9 @@ class Operations(NamedOperations):
                 )
             self._asked[key] = asked
             if kind in ("join", "shutdown"):  # From now on this rank takes part without requests.
-                self._watch.activity.operations = None
-            elif not request.members:
-                handle.place = self.count_request()
+                self._watch.activity.operations = ()
+            elif not request.members and self._watch.activity.operations:
+                handle.place = self._own.count()
             self._channel.new.append(packed(request, inputs, self.rank))
         if not awaited:
             self._work.set()
@@ -146,19 +146,13 @@ class Operations(NamedOperations):
         self._count_anew()
 
     def _count_anew(self) -> None:
-        self._calls = Calls(f"the operations of phase {self._epoch}")
-        self._complete = 0  # those of them that all ranks have asked for
-        self._watch.activity.operations = self._calls
+        self._own = Requests(f"the operations of phase {self._epoch}", self._others)
+        self._horovods = Requests(f"Horovod's operations of phase {self._epoch}", self._others)
+        self._watch.activity.operations = (self._own.calls, self._horovods.calls)
 
-    def count_request(self) -> Place | None:  # noqa: D102 - inherits its text
-        if self._watch.activity.operations is None:
-            return None
-        self._calls.begun += 1
-        return Place(self._calls.key, self._complete + 1, self._others)
-
-    def count_complete(self, place: Place | None) -> None:  # noqa: D102 - inherits its text
-        if place is not None and place.key == self._calls.key:
-            self._complete += 1
+    def count_horovod_request(self) -> Place | None:  # noqa: D102 - inherits its text
+        refuse_in_child()
+        return self._horovods.count() if self._watch.activity.operations else None
 
     def _report(self, reports: Sequence[StepReport]) -> None:
         self._channel.new.extend(reports)
@@ -310,8 +304,8 @@ class Operations(NamedOperations):
         """What this rank asked for under a response's name; None if it has joined."""
         with self._lock:
             asked = self._asked.pop((response.request.members, response.request.name), None)
-            if asked is not None and response.order:
-                self.count_complete(asked.handle.place)
+            if asked is not None and asked.handle.place is not None and response.order:
+                asked.handle.place.complete()
             return asked
 
     def _end(self, error: BaseException) -> None:

@@ -5,6 +5,7 @@ The errors have Horovod's text, which scripts and people know; names and ranks a
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from operator import index
 from typing import Any, NamedTuple
@@ -27,6 +28,9 @@ KINDS = (
 
 OPS = ("sum", "average", "min", "max", "product")
 """The reductions."""
+
+HOROVOD_REFUSAL = re.compile(r"Mismatched |not supported with Join")
+"""Matches the errors that Horovod's coordinator sends to all ranks of an operation."""
 
 Shape = tuple[int, ...]
 

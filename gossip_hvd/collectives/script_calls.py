@@ -77,8 +77,11 @@ class ScriptCalls:
             return
         began, announced = self.clock(), self._announced()
         yield
-        seconds = self.clock() - began
-        self._unannounced += max(0.0, seconds - (self._announced() - announced))
+        self.add(line, self.clock() - began, self._announced() - announced)
+
+    def add(self, line: str, seconds: float, announced: float = 0.0) -> None:
+        """Count a call of this line; the watchdog has been told of ``announced`` of its seconds."""
+        self._unannounced += max(0.0, seconds - announced)
         before = self.totals.get(line, CallTotal())
         self.totals[line] = CallTotal(before.calls + 1, before.seconds + seconds)
 

@@ -13,5 +13,5 @@ is killed; ``horovodrun`` cannot pass the flags; and Horovod aborts its communic
 such node, since Horovod averages over all its hosts and cannot lose one.
 
 ``operations`` has another negotiation than ``collectives/``, which stays because the one that
-survives lost nodes is several times slower (``benchmarks/world_ops.py``).
+survives lost nodes is several times slower.
 """

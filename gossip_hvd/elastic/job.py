@@ -338,11 +338,10 @@ def start_lasting(mpi: Any, comm: MPI.Intracomm, arguments: dict[str, Any]) -> L
         ConfigError: if the nodes are not MPI jobs of their own, or an argument is not supported.
         PeerLostError: if other ranks do not answer.
     """
-    if arguments["horovod_scope"] != "node" or arguments["node_size"] or arguments["comm"]:
+    if arguments["node_size"] or arguments["comm"]:
         raise ConfigError(
             either(
-                horovod="on_node_loss='continue' needs horovod_scope='node', and does not work "
-                "with node_size or comm.",
+                horovod="on_node_loss='continue' does not work with node_size or comm.",
                 attach="on_node_loss='continue' does not work with node_size.",
             )
         )

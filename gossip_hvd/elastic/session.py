@@ -177,7 +177,7 @@ def lasting_session(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]
         world,
         watch,
         cluster,
-        arguments["horovod_scope"],
+        "node",
         comm.Dup(),
         arguments,
         job.operations,

@@ -46,7 +46,7 @@ class Activity:
         left: True once this rank trains no more.
         recorders: of the models that gossip.
         calls: what else this rank does together with others.
-        operations: counts the named operations over all ranks; None while ranks count differently.
+        operations: count the named operations over all ranks; empty while ranks count differently.
         skipping: for each model, what may run the round of a skipped step in the background.
     """
 
@@ -55,7 +55,7 @@ class Activity:
         self.node, self.left = -1, False
         self.recorders: weakref.WeakSet[TransferLog] = weakref.WeakSet()
         self.calls: weakref.WeakSet[Calls] = weakref.WeakSet()
-        self.operations: Calls | None = None
+        self.operations: tuple[Calls, ...] = ()
         self.skipping: weakref.WeakSet[BackgroundRounds] = weakref.WeakSet()
         self._byte_counts: list[ByteCounts] = []
 
@@ -98,8 +98,8 @@ class Activity:
         skipped = {one.may_run() for one in self.skipping} if is_operation else set()
         found = {one.key: one.flights for one in self.recorders if one.key not in skipped}
         found |= {calls.key: calls.begun for calls in self.calls}
-        if is_main and (operations := self.operations) is not None:
-            found[operations.key] = operations.begun
+        if is_main:
+            found |= {calls.key: calls.begun for calls in self.operations}
         return found
 
     def answer(self, holder: int) -> dict[str, Any]:

@@ -192,10 +192,14 @@ class Inquiry:
                 return f"{name} waits in a collective of another library, at {said.get('where')}."
             case "computing":
                 return f"{name} waits for nobody: it is at {said.get('where')}."
-        peer = self._peers.get(rank, _Peer())
-        if peer.silent is None or now - peer.silent < AGAIN:
+        if not self.is_silent(rank, now):
             return ""
         return f"Rank {rank} does not answer: it is stopped, or its host or link is gone."
+
+    def is_silent(self, rank: int, now: float) -> bool:
+        """Whether this rank has had the time to answer a question, and has not."""
+        silent = self._peers.get(rank, _Peer()).silent
+        return silent is not None and now - silent >= AGAIN
 
     def _is_telling(self, rank: int, now: float) -> bool:
         """Whether a clock, or the job's end, depends on this rank's next answer."""

@@ -8,9 +8,9 @@ process ends soon after, also where the program catches that error. All other ra
 write their records.
 
 A wait's clock stops while a debugger holds the rank, or a rank that it waits for directly or
-through others, and while the whole process is stopped. Where machines are jobs of their own, a
-longer limit holds while any rank is busy, for example with an evaluation or an upload: the ranks
-are in a deadlock only once all of them wait.
+through others, and while the whole process is stopped. A longer limit, or none, holds while any
+rank is busy, for example with an evaluation or an upload: the ranks are in a deadlock only once all
+of them wait.
 
 In a fault-tolerant job a failure ends only this rank's node, and the membership decides what
 becomes of a rank that has left.
@@ -35,6 +35,7 @@ from gossip_hvd.failures import deadlock
 from gossip_hvd.failures.activity import Activity, in_debugger
 from gossip_hvd.failures.deadlock import Waiter
 from gossip_hvd.failures.exits import RAISED, STALLED, leave_out_of_tracebacks
+from gossip_hvd.failures.graph_waits import GraphWaits
 from gossip_hvd.failures.inquiry import NOBODY, Inquiry
 from gossip_hvd.failures.messages import Mailbox, Transport
 from gossip_hvd.failures.record import Recording
@@ -66,7 +67,8 @@ POLITE = 1.0
 """Seconds more for a rank whose peers wait too, since their errors say more."""
 
 WAITS_FOR_BUSY = (
-    " Rank {} is alive and busy, so this one keeps waiting, for up to GOSSIP_HVD_SHUTDOWN_TIMEOUT."
+    " Rank {} is alive and busy, so this one keeps waiting; GOSSIP_HVD_SHUTDOWN_TIMEOUT sets a "
+    "limit for that."
 )
 
 
@@ -96,6 +98,7 @@ class Watch:
     Attributes:
         activity: what this rank is doing, which other ranks may ask.
         recording: this rank's record.
+        graph_waits: the operations that graphs of TensorFlow wait for.
         mailbox: for messages to other ranks.
         clock: seconds that count: without those in which this process was stopped, or a debugger
             held it or an awaited rank, also through others.
@@ -118,6 +121,7 @@ class Watch:
         self._inquiry = Inquiry(self.mailbox, rank, size)
         self._members: Callable[[], Sequence[int]] | None = None
         self._listeners: list[weakref.ref[Listener]] = []
+        self.graph_waits = GraphWaits()
         self._holder = NOBODY
         self._over_at: float | None = None
         self._code = STALLED
@@ -199,8 +203,10 @@ class Watch:
                 messages.warn(
                     "watchdog failed", f"rank {self.rank}: its watch failed once\n{trace}"
                 )
+        self.graph_waits.withdraw_all()
 
     def _look(self, now: float, stopped: float) -> None:
+        self.graph_waits.look(now)
         self._read(now)
         # Ranks that were told of the last holder ask it themselves.
         self._holder = self.rank if in_debugger() else NOBODY
@@ -281,8 +287,10 @@ class Watch:
         # A fault-tolerant job has no coordinator that would know who is waited for.
         peers = facts.peers or (self._others if self._members else ())
         gone = [rank for rank in facts.partners if self._inquiry.has_left_before(rank, facts, now)]
+        # One stopped rank halts Horovod's cycles, and so also the operations of other nodes.
+        silent = [rank for rank in self._others if self._inquiry.is_silent(rank, now)]
         host = self.activity.host
-        phrases = self._inquiry.phrases(dict.fromkeys((*gone, *busy, *peers)), now)
+        phrases = self._inquiry.phrases(dict.fromkeys((*gone, *busy, *peers, *silent)), now)
         start = f"no progress for {seconds:.0f} s on host {host}: {facts.text}."
         return " ".join([start, *phrases[:PHRASES]])
 
@@ -304,17 +312,20 @@ class Watch:
         sentence = deadlock.sentence(list(waiters), waiters)
         self._tell_all(sentence, cycle=list(waiters))
         _explain_deadlock(sentence)
-        self._stop_waiting(sentence, now)
+        self._stop_waiting(sentence, [*waiters], now)
 
-    def _stop_waiting(self, sentence: str, now: float) -> None:
+    def _stop_waiting(self, sentence: str, cycle: list[int], now: float) -> None:
         """Fail all waits of a known order; other ranks have time to do so too."""
         self._over_at, self._code = now, RAISED
         self.recording.write(f"{OrderError.__name__}: {sentence}", "raised")
         self._closed.wait(2 * TICK)
+        others = [rank for rank in cycle if rank != self.rank]
         for wait in current_waits():
             facts = facts_of(wait)
             if facts is not None and facts.key:
-                wait.over = OrderError(sentence)
+                wait.over = OrderError(
+                    f"{sentence} Rank {self.rank} has waited for ranks {others}."
+                )
 
     # Other ranks -----------------------------------------------------------------------------
 
@@ -342,7 +353,7 @@ class Watch:
         if self._over_at is None and isinstance(cycle, list):
             _explain_deadlock(str(why))
             if self.rank in cycle:
-                self._stop_waiting(str(why), now)
+                self._stop_waiting(str(why), cycle, now)
         self._over_at = self._over_at or now
         self.recording.write(f"rank {sender} ended the job: {why}", "told")
 

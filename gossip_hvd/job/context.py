@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.collectives.named import NamedOperations
@@ -18,7 +18,6 @@ from gossip_hvd.failures.watch import Watch
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.batching import measure_batch_bytes
 from gossip_hvd.job.collectives import Collectives
-from gossip_hvd.job.host_span import HostSpan
 from gossip_hvd.job.recovery import Recovery
 from gossip_hvd.job.replica_state import ReplicaState
 from gossip_hvd.job.reports import Reports
@@ -57,6 +56,18 @@ class Horovod(Protocol):
         """Size of Horovod's world."""
 
 
+class HostRanks(NamedTuple):
+    """All ranks of the job as the host library knows them: Horovod, or ``torch.distributed``.
+
+    Attributes:
+        library: its name, as the job prints it.
+        process_set: its set of all ranks.
+    """
+
+    library: str
+    process_set: Any
+
+
 @dataclass
 class Session:
     """One job, from ``init`` to ``shutdown``; ``LastingSession`` is the kind that outlives nodes.
@@ -78,7 +89,7 @@ class Session:
         process_sets: by framework, this node's Horovod process set; None for a node of one rank.
         node_sets: by framework, Horovod's process set of every node of several ranks; empty in
             scope ``"node"``.
-        host_spans: by framework, how its host library reaches all ranks, if it ``may_use_host``.
+        host_ranks: by framework, its host library's set of all ranks, if that may average them.
         frameworks: the Horovod modules that run, by name.
         closers: functions by name that ``shutdown`` calls first, while all ranks still run.
         wires: the models' wires, by number; the number of a deleted one is used again.
@@ -112,7 +123,7 @@ class Session:
     recovery: Recovery
     process_sets: dict[str, Any] = field(default_factory=dict)
     node_sets: dict[str, dict[tuple[int, ...], Any]] = field(default_factory=dict)
-    host_spans: dict[str, HostSpan] = field(default_factory=dict)
+    host_ranks: dict[str, HostRanks] = field(default_factory=dict)
     frameworks: dict[str, Horovod] = field(default_factory=dict)
     closers: dict[str, Callable[[], None]] = field(default_factory=dict)
     wires: weakref.WeakValueDictionary[int, MpiWire] = field(
@@ -158,6 +169,14 @@ class Session:
         """
         is_plain = self.arguments["on_node_loss"] != "continue" and not setting("MEET")
         return is_plain and self.emulated is None and not self.roster.stays_alone
+
+    def delegates(self, method: Method) -> bool:
+        """Return whether Horovod alone carries out this method, so that no round runs.
+
+        That is what ``method="allreduce"`` means if the user has asked for scope ``"world"``.
+        """
+        is_asked_for = self.arguments["horovod_scope"] == "world" and self.emulated is None
+        return method.by_horovod and is_asked_for
 
     @property
     def reporting_rank(self) -> int:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import functools
-import math
 import os
 import re
 import socket
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,7 @@ import psutil
 
 from gossip_hvd import messages
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.settings import busy_limit, given, number_in, setting, stall_limits
+from gossip_hvd.settings import given, number_in, setting
 from gossip_hvd.transport import mpi
 from gossip_hvd.transport.mpi.implementations import (
     LAUNCHER_PROCESSES,
@@ -32,9 +31,6 @@ FILES = ("HOROVOD_TIMELINE", "HOROVOD_AUTOTUNE_LOG")
 
 DYNAMIC = "DYNAMIC"
 """A value in place of a file: ``start_timeline`` will name the file."""
-
-IDLE_CYCLE = "10"
-"""Milliseconds between two cycles of a Horovod without work; its default takes 5 % of a core."""
 
 SLURM_TASKS = "SLURM_STEP_NUM_TASKS"
 
@@ -58,24 +54,6 @@ GLOO_LAUNCHERS = {
 """Others that set HOROVOD_SIZE, with the remedy, by the module that their workers have imported."""
 
 
-def horovod_variables(framework: str, suffix: str, *, idle: bool) -> AbstractContextManager[None]:
-    """Set the variables with which one Horovod starts; restore the environment afterwards.
-
-    Args:
-        framework: ``"torch"`` or ``"tensorflow"``.
-        suffix: of its files, if another Horovod writes those that the variables name.
-        idle: whether it has one rank, and other ranks are reached without it.
-    """
-    wanted = _files(suffix)
-    if idle and framework == "torch":
-        wanted["HOROVOD_CYCLE_TIME"] = os.environ.get("HOROVOD_CYCLE_TIME") or IDLE_CYCLE
-    if framework == "tensorflow":
-        # Our watch does not see an all-reduce inside a graph, so Horovod checks how long it takes.
-        warn_after, stop_after = stall_limits()
-        wanted |= horovod_limits(warn_after, max(stop_after, busy_limit()))
-    return variables(wanted)
-
-
 @contextmanager
 def variables(wanted: Mapping[str, str | None]) -> Iterator[None]:
     """Within it, environment variables have these values; None unsets one."""
@@ -95,30 +73,8 @@ def _set_variables(values: Mapping[str, str | None]) -> None:
             os.environ[name] = value
 
 
-def horovod_limits(warn_after: float, stop_after: float) -> dict[str, str]:
-    """Horovod's variables for the longest wait without progress.
-
-    Horovod checks its waits as often as the time of its warning says, and ignores a limit that is
-    shorter. So the time of the warning is at most a quarter of the limit.
-
-    Args:
-        warn_after: seconds; may be infinite.
-        stop_after: seconds; may be infinite.
-    """
-    check = min(warn_after, stop_after / 4)
-    if math.isinf(check):
-        return {"HOROVOD_STALL_CHECK_DISABLE": "1"}
-    return {
-        "HOROVOD_STALL_CHECK_DISABLE": "0",
-        "HOROVOD_STALL_CHECK_TIME_SECONDS": str(math.ceil(check)),
-        "HOROVOD_STALL_SHUTDOWN_TIME_SECONDS": str(
-            0 if math.isinf(stop_after) else math.ceil(stop_after)
-        ),
-    }
-
-
-def _files(suffix: str) -> dict[str, str]:
-    """A file name for each Horovod, if several would write the same file."""
+def horovod_files(suffix: str) -> dict[str, str]:
+    """Return Horovod's variables that name files, with a suffix for a Horovod that is not alone."""
     named = {name: os.environ.get(name, "") for name in FILES}
     return {
         name: path + suffix for name, path in named.items() if suffix and path not in ("", DYNAMIC)

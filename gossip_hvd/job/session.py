@@ -32,6 +32,7 @@ from gossip_hvd.job.package_versions import imported_versions
 from gossip_hvd.job.recovery import Recovery
 from gossip_hvd.job.replica_state import ReplicaState
 from gossip_hvd.job.roster import Roster
+from gossip_hvd.job.scope import choose_scope, require_possible_scope
 from gossip_hvd.job.sites import ONE_SITE, described, find_nodes
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
 from gossip_hvd.messages.streams import say_fatal
@@ -39,7 +40,6 @@ from gossip_hvd.minimum_versions import require_supported
 from gossip_hvd.observe.observation import Wanted
 from gossip_hvd.settings import (
     LOSSES,
-    SCOPES,
     on_node_loss_setting,
     refuse_unknown,
     setting,
@@ -142,7 +142,7 @@ def init(
         comm: an mpi4py communicator or a list of world ranks; by default all ranks.
         process_sets: further process sets, or ``"dynamic"``. In scope ``"node"`` Horovod knows the
             ranks of one node only, and the adapter makes these sets.
-        horovod_scope: ``"node"`` or ``"world"``; by default ``GOSSIP_HVD_SCOPE``, else ``"node"``.
+        horovod_scope: see ``job/scope.py``; by default ``GOSSIP_HVD_SCOPE``, else ``"auto"``.
         node_size: ranks of a virtual node; by default ``GOSSIP_HVD_NODE_SIZE``, else nodes are
             physical machines.
         sites: the hosts or ranks of each site; by default ``GOSSIP_HVD_SITES``, else ``"auto"``.
@@ -170,13 +170,12 @@ def init(
         "sites": setting("SITES", None if sites is None else read(sites)),
         "on_node_loss": on_node_loss_setting(on_node_loss),
     }
-    if setting("EMULATE_LINK") and arguments["horovod_scope"] != "node":
-        raise ConfigError("GOSSIP_HVD_EMULATE_LINK does not work in scope 'world': unset it.")
+    require_possible_scope(arguments["horovod_scope"], arguments["on_node_loss"])
     divides = arguments["node_size"] or not isinstance(arguments["sites"], str)
-    if setting("MEET") and (divides or arguments["horovod_scope"] != "node"):
+    if setting("MEET") and divides:
         raise ConfigError(
             "with GOSSIP_HVD_MEET, the ranks that one command starts are one node: leave out "
-            "node_size, sites and the scope 'world'."
+            "node_size and sites."
         )
     if _session is None:
         if hvd.is_initialized():
@@ -207,10 +206,17 @@ def init(
             _session.frameworks[framework] = hvd
         else:
             start_horovod(_session, framework, hvd, process_sets)
-        # Python calls the function that was registered last first. Ours must come before that of
-        # Horovod, which init has just registered: ours waits for all ranks, Horovod's stops them.
-        atexit.unregister(_shutdown_at_exit)
-        atexit.register(_shutdown_at_exit)
+        shut_down_first_at_exit()
+
+
+def shut_down_first_at_exit() -> None:
+    """Let ``shutdown`` run before the exit handlers that have been registered so far.
+
+    Each call of Horovod's ``init``, also by the program, registers one that stops Horovod on all
+    ranks. Ours must first wait for them.
+    """
+    atexit.unregister(_shutdown_at_exit)
+    atexit.register(_shutdown_at_exit)
 
 
 def on_terminate(callback: Callable[[], None]) -> None:
@@ -261,8 +267,8 @@ def shutdown() -> None:
     """End the job: finish all rounds, wait for all ranks, and stop Horovod.
 
     Python calls it at the end of the program, so most programs need not. A second call does
-    nothing, nor does a call in a forked child process. Other ranks may take
-    ``GOSSIP_HVD_SHUTDOWN_TIMEOUT`` seconds (3600) to come to their end.
+    nothing, nor does a call in a forked child process. It waits for as long as another rank is
+    busy, unless ``GOSSIP_HVD_SHUTDOWN_TIMEOUT`` sets a limit.
 
     Raises:
         StallError: if another rank does not come in time.
@@ -336,9 +342,6 @@ def _start(
     refuse_unknown()
     if level := setting("LOG"):
         messages.set_level(level)
-    scope = arguments["horovod_scope"]
-    if scope not in SCOPES:
-        raise unknown("horovod_scope", scope, SCOPES)
     if arguments["on_node_loss"] not in LOSSES:
         raise unknown("on_node_loss", arguments["on_node_loss"], LOSSES)
     try:
@@ -439,7 +442,7 @@ def _connected(
         world,
         watch,
         cluster,
-        scope,
+        choose_scope(scope, cluster, world.round_trip, is_one_mpi_job=type(world) is World),
         node_comm,
         arguments,
         operations,

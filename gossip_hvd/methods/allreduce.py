@@ -34,8 +34,8 @@ class AllReduce(Method):
     """The exact mean of all nodes' gradients before every step: the baseline.
 
     g_i ← (1/n) Σ_j g_j, as in Sergeev, Del Balso, "Horovod: fast and easy distributed deep learning
-    in TensorFlow", 2018 (arXiv 1802.05799). In scope ``world`` Horovod may do the whole reduction,
-    over all ranks at once; the result is the same within rounding.
+    in TensorFlow", 2018 (arXiv 1802.05799). With ``horovod_scope="world"`` Horovod does the whole
+    reduction, over all ranks at once; the result is the same within rounding.
 
     Example:
         >>> from gossip_hvd.methods import AllReduce

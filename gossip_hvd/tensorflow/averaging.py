@@ -18,7 +18,9 @@ import tensorflow as tf
 from gossip_hvd.adapter.variables.framework import NodeAverage
 from gossip_hvd.adapter.variables.host_routes import HostRoutes, routed
 from gossip_hvd.buffer.layout import bucket_bytes, bucket_starts
+from gossip_hvd.job import session
 from gossip_hvd.tensorflow.operations.dispatch import count_in, gathered, reducible
+from gossip_hvd.tensorflow.operations.folding import not_constant
 
 REDUCIBLE = (tf.float16, tf.float32, tf.float64)
 """The dtypes of gradients that Horovod can average."""
@@ -42,15 +44,16 @@ def _average_by_route(gradients: Sequence[Any], how: NodeAverage, routes: HostRo
     """Trace all routes, of which each run takes one; no bundle waits for another's gradients."""
 
     def choose() -> tuple[np.int32, np.float64]:
-        return np.int32(routes.choose(how)), np.float64(how.current_weight())
+        return np.int32(routes.choose()), np.float64(how.current_weight())
 
     with tf.device("/cpu:0"):
         chosen = tf.numpy_function(choose, [], [tf.int32, tf.float64])
     route, weight = (tf.ensure_shape(one, []) for one in chosen)
     branches = [(one, None) for one in routes.over_all_ranks(how)]
-    for one in routes.inside_node(how):
-        weighed_here = replace(one, weight=1.0, changing=None)
-        branches.append((weighed_here, weight) if how.changing else (one, None))
+    if how.changing:
+        branches.append((replace(how, routes=None, weight=1.0, changing=None), weight))
+    else:
+        branches.append((replace(how, routes=None), None))
 
     def average(bundle: list[int], one: NodeAverage, factor: Any) -> list[Any]:
         some = [gradients[i] if factor is None else scaled(gradients[i], factor) for i in bundle]
@@ -168,22 +171,11 @@ def _average_dense(gradients: Sequence[Any], how: NodeAverage, name: str) -> lis
         "name": name,
     }
     if len(packed) == 1:
-        reduced = [horovod.allreduce(_not_constant(packed[0]), **arguments)]
+        reduced = [horovod.allreduce(packed[0], **arguments)]
     else:
-        reduced = horovod.grouped_allreduce([_not_constant(p) for p in packed], **arguments)
+        reduced = horovod.grouped_allreduce([*packed], **arguments)
     unpacked = map(how.compression.decompress, reduced, contexts)
     return [_narrow(r, g.dtype) for r, g in zip(unpacked, gradients, strict=True)]
-
-
-def _not_constant(tensor: Any) -> Any:
-    """The tensor, in a form that TensorFlow does not treat as a constant.
-
-    When TensorFlow optimises a graph, it computes operations on constants at once, and it does not
-    know that Horovod's need other ranks. Zeros in place of a missing gradient are constants.
-    """
-    if tf.executing_eagerly():
-        return tensor
-    return tf.raw_ops.PlaceholderWithDefault(input=tensor, shape=tensor.shape)
 
 
 def _wide(tensor: Any) -> Any:
@@ -199,13 +191,35 @@ def _narrow(tensor: Any, dtype: Any) -> Any:
 
 
 def _average_sparse(gradient: Any, how: NodeAverage, name: str) -> Any:
-    """The rows of all ranks of the node; the optimizer adds rows that occur several times."""
+    """The mean of a sparse gradient; the optimizer adds rows that occur several times.
+
+    Horovod cannot gather rows while a rank is in its ``join``, so the ranks first count themselves.
+    A graph does that during the forward pass.
+    """
+    if session.current().scope == "node" or how.process_set is not horovod.global_process_set:
+        return _gather_rows(gradient, how, name)
+    one = not_constant(tf.ones([]))
+    present = horovod.allreduce(one, op=horovod.Sum, name=f"{name}_ranks", ignore_name_scope=True)
+
+    def rows() -> tuple[Any, Any]:
+        mean = _gather_rows(gradient, how, name)
+        return mean.values, mean.indices
+
+    def whole_table() -> tuple[Any, Any]:
+        (mean,) = _average_dense([tf.convert_to_tensor(gradient)], how, f"{name}_dense")
+        return mean, tf.range(tf.shape(mean, tf.int64)[0])
+
+    values, indices = tf.cond(present >= how.process_set.size(), rows, whole_table)
+    return tf.IndexedSlices(values, indices, gradient.dense_shape)
+
+
+def _gather_rows(gradient: Any, how: NodeAverage, name: str) -> Any:
     arguments = {"process_set": how.process_set, "ignore_name_scope": True}
     values, what = gradient.values, f"the sparse gradient {name!r}"
-    rows = gathered(_not_constant(_wide(values)), what, name=f"{name}_values", **arguments)
+    rows = gathered(_wide(values), what, name=f"{name}_values", **arguments)
     own = tf.cast(gradient.indices, tf.int64)  # dtypes may differ between ranks
     with tf.control_dependencies([rows] if how.in_order else []):
-        indices = gathered(_not_constant(own), what, name=f"{name}_indices", **arguments)
+        indices = gathered(own, what, name=f"{name}_indices", **arguments)
     if how.op == horovod.Average:
         rows /= how.process_set.size()
     return tf.IndexedSlices(_narrow(rows, values.dtype), indices, gradient.dense_shape)

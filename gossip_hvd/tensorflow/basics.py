@@ -14,7 +14,6 @@ import tensorflow as tf
 from gossip_hvd.adapter.start import start_session
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import ranks, session
-from gossip_hvd.tensorflow.host_library import watch_graphs_of_the_node
 from gossip_hvd.tensorflow.operations.dispatch import as_tensor
 from gossip_hvd.tensorflow.threads import provide_threads_for_overlap
 from gossip_hvd.topology.sites import Sites
@@ -39,8 +38,9 @@ def init(
     Args:
         comm: an mpi4py communicator, or a list of ranks; by default all ranks take part.
         process_sets: a list of ``hvd.ProcessSet``, or ``"dynamic"``; in scope ``"world"`` only.
-        horovod_scope: which ranks Horovod knows: ``"node"`` for those of one node, ``"world"`` for
-            all. By default ``GOSSIP_HVD_SCOPE``, else ``"node"``.
+        horovod_scope: ``"world"``: one Horovod spans all ranks. ``"node"``: each node has its own,
+            which never waits for another node. ``"auto"``: ``"world"``, unless nodes may be lost,
+            meet by address or are far apart. By default ``GOSSIP_HVD_SCOPE``, else ``"auto"``.
         node_size: how many consecutive ranks make a node. By default ``GOSSIP_HVD_NODE_SIZE``, else
             the ranks of a machine make a node.
         sites: the machines behind each uplink, which form one node: ``[["a1", "a2"], ["b1"]]`` or
@@ -70,7 +70,6 @@ def init(
         sites=sites,
         on_node_loss=on_node_loss,
     )
-    watch_graphs_of_the_node()
     if keras.backend.backend() == "tensorflow":
         # The Keras adapter imports this module.
         from gossip_hvd.tensorflow.keras.watching import watch
@@ -94,7 +93,7 @@ def node_process_set() -> Any:
 def add_process_set(process_set: Any) -> Any:
     """Register a process set with Horovod; all ranks must call.
 
-    It needs ``init(horovod_scope="world", process_sets="dynamic")``.
+    It needs scope ``"world"``, and ``init(process_sets="dynamic")``.
 
     Args:
         process_set: a ``hvd.ProcessSet``, or a list of ranks.
@@ -103,12 +102,11 @@ def add_process_set(process_set: Any) -> Any:
         The registered ``hvd.ProcessSet``, for the argument ``process_set`` of operations.
 
     Raises:
-        ConfigError: in scope ``"node"``, the default.
+        ConfigError: in scope ``"node"``.
 
     Example:
-        >>> hvd.add_process_set([0])
-        Traceback (most recent call last):
-        gossip_hvd.errors.ConfigError: add_process_set: in scope 'node' ...
+        >>> def set_of_even_ranks():  # on all ranks
+        ...     return hvd.add_process_set(range(0, hvd.size(), 2))
     """
     return _horovod("add_process_set").add_process_set(process_set)
 
@@ -123,12 +121,11 @@ def remove_process_set(process_set: Any) -> bool:
         Whether it was removed; Horovod keeps the set of all ranks.
 
     Raises:
-        ConfigError: in scope ``"node"``, the default.
+        ConfigError: in scope ``"node"``.
 
     Example:
         >>> hvd.remove_process_set(hvd.global_process_set)
-        Traceback (most recent call last):
-        gossip_hvd.errors.ConfigError: remove_process_set: in scope 'node' ...
+        False
     """
     return bool(_horovod("remove_process_set").remove_process_set(process_set))
 

@@ -105,6 +105,11 @@ class TensorFlow:
         """Where these variables are."""
         return devices_of(variables)
 
+    def start_nccl(self, variables: Sequence[Any], name: str) -> None:
+        """Reduce one number over all ranks on a GPU, now."""
+        with tf.init_scope(), tf.device("/gpu:0"):
+            horovod.allreduce(tf.zeros(1), name=name, ignore_name_scope=True).numpy()
+
     def average_number(self, number: Any, how: NodeAverage) -> Any:
         """One number averaged over the node."""
         return average_number(number, how)

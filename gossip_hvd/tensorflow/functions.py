@@ -162,7 +162,9 @@ def join(device: int = -1) -> int:
     """Say that this rank has no more data, and wait until all ranks have said so.
 
     Until then the operations of the other ranks, such as ``allreduce``, count zeros for this one,
-    and it repeats their steps of a ``DistributedOptimizer`` with gradients of zero.
+    and it repeats their steps of an optimizer or a tape with gradients of zero. After an
+    all-reduce, and on a single node, all ranks then get the variables of the rank that called last.
+    With a tape these do not include the optimizer's.
 
     Args:
         device: Horovod's argument; without effect.
@@ -173,7 +175,7 @@ def join(device: int = -1) -> int:
     Raises:
         HorovodInternalError: if one of the ranks can no longer call.
         ConfigError: as soon as another rank makes a step that this one cannot repeat, such as that
-            of a ``DistributedGradientTape``.
+            of a tape that gossips between nodes of several ranks.
 
     Example:
         >>> last = hvd.join()

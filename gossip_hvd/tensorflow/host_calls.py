@@ -109,12 +109,30 @@ def branch_on_host(
         return trace() if is_due(*map(float, numbers)) else dict(otherwise)
     (answer,) = _call(lambda *values: np.bool_(is_due(*map(float, values))), numbers, [tf.bool])
     # TensorFlow visits every operation of an inlined branch, also in steps that do not take it.
-    apart = tf.function(trace, autograph=False, experimental_attributes={"_noinline": True})
+    options = {"autograph": False, "experimental_attributes": {"_noinline": True}}
+    apart, parts = tf.function(lambda: _parts_of(trace()), **options), _parts_of(otherwise)
     # A condition needs a result even if ``trace`` has none.
     results, _ = tf.cond(
-        tf.ensure_shape(answer, ()), lambda: (apart(), answer), lambda: (dict(otherwise), answer)
+        tf.ensure_shape(answer, ()), lambda: (apart(), answer), lambda: (parts, answer)
     )
-    return dict(results)
+    return _from_parts(results, otherwise)
+
+
+def _parts_of(gradients: Mapping[int, Any]) -> dict[int, Any]:
+    """Return dense tensors only: a sparse gradient's values keep its key i, its indices get ~i."""
+    parts = dict(gradients)
+    for i, one in gradients.items():
+        if isinstance(one, tf.IndexedSlices):
+            parts[i], parts[~i] = one.values, tf.cast(one.indices, tf.int64)
+    return parts
+
+
+def _from_parts(parts: Mapping[int, Any], like: Mapping[int, Any]) -> dict[int, Any]:
+    """Undo ``_parts_of``; ``like`` are gradients of the same kinds."""
+    return {
+        i: tf.IndexedSlices(parts[i], parts[~i], one.dense_shape) if ~i in parts else parts[i]
+        for i, one in like.items()
+    }
 
 
 def shortcut_in_graph(are_equal: Callable[[], bool]) -> Shortcut:
@@ -129,15 +147,17 @@ def shortcut_in_graph(are_equal: Callable[[], bool]) -> Shortcut:
     is_open = tf.ensure_shape(answer, ())
 
     def shortcut(tensors: Mapping[int, Any], compute: Compute) -> dict[int, Any]:
+        parts = _parts_of(tensors)
+
         def empty() -> dict[int, Any]:
-            return {i: tf.zeros([0] * (t.shape.rank or 0), t.dtype) for i, t in tensors.items()}
+            return {i: tf.zeros([0] * (t.shape.rank or 0), t.dtype) for i, t in parts.items()}
 
         # While an operation waits with a tensor, no other may reuse that tensor's memory.
-        later = compute(tf.cond(is_open, empty, lambda: dict(tensors)))
-        chosen = dict(tf.cond(is_open, lambda: dict(tensors), lambda: later))
-        for i, tensor in tensors.items():
-            chosen[i].set_shape(tensor.shape)
-        return chosen
+        later = _parts_of(compute(_from_parts(tf.cond(is_open, empty, lambda: parts), tensors)))
+        chosen = tf.cond(is_open, lambda: parts, lambda: later)
+        for i, tensor in tensors.items():  # A sparse gradient may have got more rows.
+            chosen[i].set_shape([None, *parts[i].shape[1:]] if ~i in parts else tensor.shape)
+        return _from_parts(chosen, tensors)
 
     return shortcut
 
@@ -158,7 +178,8 @@ def call_with_variables_if(
         call_with_variables(action, variables)
         return {}
 
-    with tf.control_dependencies([native(variables[0]).read_value()]):
+    # To read its values would copy a variable that has sparse updates.
+    with tf.control_dependencies([tf.raw_ops.VariableShape(input=native(variables[0]).handle)]):
         branch_on_host(is_due, trace, {})
 
 

@@ -12,26 +12,7 @@ import horovod.tensorflow as horovod
 import tensorflow as tf
 
 from gossip_hvd.adapter.host_reduction import Devices
-from gossip_hvd.job import session
-from gossip_hvd.job.host_span import RestartedHorovod
 from gossip_hvd.tensorflow.variable_memory import native
-
-
-def watch_graphs_of_the_node() -> None:
-    """Keep Horovod from a restart while a graph exists that names the node's set by its number."""
-    span = session.current().host_spans.get("tensorflow")
-    if not isinstance(span, RestartedHorovod):
-        return
-
-    def note_graph() -> None:
-        if tf.executing_eagerly():
-            return
-        graph = tf.compat.v1.get_default_graph()
-        while (outer := getattr(graph, "outer_graph", None)) and outer.building_function:
-            graph = outer
-        span.graphs.add(graph)
-
-    span.node_set.listeners += (note_graph,)
 
 
 def devices_of(variables: Sequence[Any]) -> Devices:

@@ -2,74 +2,31 @@
 
 So its node and its peers go on undisturbed, and all ranks make equally many steps. Every step is
 announced with what a rank needs to repeat it (see ``collectives.joining``). Horovod's operations
-are fused and named differently in a graph, so a step from a graph is repeated in one.
+are fused and named differently in a graph, so a step from a graph is repeated in one. In operations
+of Horovod over all ranks, Horovod's own ``join`` takes this rank's place.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from contextlib import ExitStack
 from importlib import import_module
-from typing import Any
-
-import numpy as np
+from typing import Any, cast
 
 from gossip_hvd.adapter.iterations import STOP, follow_stop
-from gossip_hvd.adapter.registry import running
+from gossip_hvd.adapter.registry import everywhere, running
 from gossip_hvd.adapter.variables.framework import ABSENT, Framework
 from gossip_hvd.adapter.variables.training import VariablesTraining, trainings
-from gossip_hvd.buffer.sampling import spread
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.job.horovod_join import HorovodJoin
+from gossip_hvd.tensorflow.announcing import AGAIN, EAGER, LEFT_OUT
+from gossip_hvd.tensorflow.variables import copy_from_rank
 
-EAGER, GRAPH, AGAIN = "eager", "graph", "again"
-"""Where a step runs; ``AGAIN``: in a graph that has stepped this optimizer before."""
-
-AWAITED = 3
-"""Gradients, from the first to the last, for which the announcement of a step in a graph waits."""
-
-LEFT_OUT = "-"
-"""In place of a gradient's kind: the step was not given this variable."""
-
-
-def announce(
-    training: VariablesTraining,
-    gradients: Sequence[Any],
-    variables: Sequence[Any],
-    *,
-    with_loss: bool = False,
-) -> None:
-    """Count a step that needs other ranks, now or whenever the graph has these gradients."""
-    model, framework = training.model, training.framework
-    exchanges = training.active and model.method.needs.exchanges
-    if training.how.process_set is None and not exchanges:
-        return
-    pairs = zip(variables, gradients, strict=False)
-    given = {framework.key(v): f"{framework.kind(g, training.how)}" for v, g in pairs}
-    kinds = "".join(given.get(framework.key(v), LEFT_OUT) for v in training.named.values())
-    where, operations = EAGER, model.session.operations
-    if framework.tracing():
-        tf = import_module("tensorflow")
-        count_in = import_module("gossip_hvd.tensorflow.operations.dispatch").count_in
-        again = count_in(tf.compat.v1.get_default_graph(), model.key) > 1
-        where = AGAIN if again and training.how.process_set is not None else GRAPH
-    step = f"{model.key} {where} {int(with_loss)} {kinds}"
-    if where == EAGER:
-        operations.step(step)
-        return
-    # Not before some gradients: the data may end first. Those of matrices, since TensorFlow merges
-    # the arithmetic of others into the update, and rounds differently if they have a second reader.
-    computed = [getattr(g, "values", g) for g in gradients if g is not None]
-    matrices = [g for g in computed if (g.shape.rank or 0) > 1]
-    values, before = [], []
-    if training.overlap or training.how.routes:  # Gradients leave after the announcement.
-        before = import_module("gossip_hvd.tensorflow.graphs").start_of_backward(
-            matrices or computed
-        )
-    else:
-        values = [tf.reshape(g, [-1])[:1] for g in spread(matrices or computed, AWAITED)]
-    with tf.control_dependencies(before), tf.device("/cpu:0"):
-        tf.numpy_function(lambda *_: np.int64(operations.step(step)), values, tf.int64, True)
+Step = Callable[[list[Any], Any], None]
+"""Repeats a step, given its gradients and its loss."""
 
 
 def follow_until_all_join(*, in_graph: bool = False) -> int:
@@ -84,7 +41,40 @@ def follow_until_all_join(*, in_graph: bool = False) -> int:
         else:
             repeaters(step)()
 
-    return current.operations.join(follow)[-1]
+    horovods, before = HorovodJoin(current, _join_horovod), current.operations.steps
+    with ExitStack() as stack:
+        for training in trainings(running()):
+            stack.enter_context(training.model.out_of_data())
+        last = current.operations.join(follow, horovods.begin)[-1]
+    horovods.wait()
+    if any(gather_values(current.world, current.operations.steps > before, "join")):
+        for training in trainings(everywhere(current.world, "join")):
+            _end_following(training, last)
+    return last
+
+
+def _join_horovod() -> None:
+    """Call the ``join`` of the Horovod that serves Keras's backend."""
+    started = session.current().frameworks
+    if "tensorflow" not in started:
+        cast(Any, started["torch"]).join()
+        return
+    # TensorFlow takes the result for a constant, so each call needs a new graph.
+    join = cast(Any, started["tensorflow"]).join
+    import_module("tensorflow").function(join, autograph=False).get_concrete_function()()
+
+
+def _end_following(training: VariablesTraining, last: int) -> None:
+    """After an all-reduce, give all ranks the variables of the rank that has joined last.
+
+    A rank in Horovod's ``join`` gets no gradient, and one that follows a tape makes no update.
+    """
+    model, optimizer = training.model, training.optimizer()
+    if model.spans_all_ranks or model.present_method.needs.replicated:
+        training.drain()
+        state = [] if optimizer is None else optimizer._state_to_merge().variables
+        copy_from_rank([*training.named.values(), *state], last, "join")
+    training.sampler.joined()
 
 
 def _repeater(step: str, *, in_graph: bool) -> Callable[[], object]:
@@ -93,27 +83,23 @@ def _repeater(step: str, *, in_graph: bool) -> Callable[[], object]:
     Raises:
         ConfigError: if this rank cannot.
     """
-    key, *how = step.split(" ")
+    key, where, with_loss, kinds = step.split(" ")
     training = next((one for one in trainings(running()) if one.model.key == key), None)
-    if training is not None and training.owner == "tape":
-        raise _refusal(
-            "a DistributedGradientTape does not know the update that follows it",
-            "Wrap the optimizer in hvd.DistributedOptimizer and use an ordinary tape",
-        )
-    if training is None or (optimizer := training.optimizer()) is None:
+    if training is None or (training.owner != "tape" and training.optimizer() is None):
         raise _refusal("their Keras optimizer is not on this rank", "Keep it until join returns")
     if in_graph:
         raise _refusal("it is inside a tf.function", "Call join outside")
-    where, with_loss, kinds = how
+    if training.model.spans_all_ranks:
+        return functools.partial(training.model.session.operations.step, step)
     if where == AGAIN:
         raise _refusal("one graph applies that optimizer several times", "Use a loop in the graph")
     given = [(v, k) for v, k in zip(training.named.values(), kinds, strict=True) if k != LEFT_OUT]
-
-    def repeat(gradients: list[Any], loss: Any) -> None:
-        if int(with_loss):
-            optimizer._note_loss(loss)
-        optimizer.apply_gradients(list(zip(gradients, (v for v, _ in given), strict=True)))
-
+    variables, optimizer = [variable for variable, _ in given], training.optimizer()
+    repeat = (
+        _step_of_tape(training, variables)
+        if optimizer is None
+        else _step_of_optimizer(optimizer, variables, with_loss=bool(int(with_loss)))
+    )
     # The values are arguments: a graph would merge the averages of equal constants, or fold them.
     run = (
         repeat if where == EAGER else import_module("tensorflow").function(repeat, autograph=False)
@@ -122,9 +108,35 @@ def _repeater(step: str, *, in_graph: bool) -> Callable[[], object]:
     def follow() -> None:
         if training.overlap:
             training.overlap.source.is_following = True
-        run([_zeros(training.framework, v, int(kind)) for v, kind in given], optimizer._last_loss())
+        zeros = [_zeros(training.framework, v, int(kind)) for v, kind in given]
+        run(zeros, None if optimizer is None else optimizer._last_loss())
 
     return follow
+
+
+def _step_of_optimizer(optimizer: Any, variables: list[Any], *, with_loss: bool) -> Step:
+    def repeat(gradients: list[Any], loss: Any) -> None:
+        if with_loss:
+            optimizer._note_loss(loss)
+        optimizer.apply_gradients(list(zip(gradients, variables, strict=True)))
+
+    return repeat
+
+
+def _step_of_tape(training: VariablesTraining, variables: list[Any]) -> Step:
+    """Return what averages and exchanges as a tape does; the update that follows is unknown."""
+    if training.how.process_set is not None and not training.model.may_all_reduce:
+        raise _refusal(
+            "it does not know the update that follows a DistributedGradientTape, and gossip needs "
+            "equal weights within its node",
+            "Use method='auto', or wrap the optimizer in hvd.DistributedOptimizer",
+        )
+    tape = import_module("gossip_hvd.tensorflow.tape")  # It needs TensorFlow.
+
+    def repeat(gradients: list[Any], _: Any) -> None:
+        tape.average_and_exchange(training, gradients, variables)
+
+    return repeat
 
 
 def _zeros(framework: Framework, variable: Any, kind: int) -> Any:

@@ -40,9 +40,9 @@ from gossip_hvd.job import session
 from gossip_hvd.job.first_lines import Start
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.support import why_no_tape
+from gossip_hvd.tensorflow.announcing import announce
 from gossip_hvd.tensorflow.framework import TensorFlow
 from gossip_hvd.tensorflow.host_calls import refuse_strategy_and_xla
-from gossip_hvd.tensorflow.joining import announce
 from gossip_hvd.tensorflow.keras.arguments import node_average
 from gossip_hvd.tensorflow.keras.checked_steps import taped
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
@@ -175,14 +175,9 @@ class _Distributed:
         flat = tf.nest.flatten(gradients, expand_composites=False)
         variables = list(of_variables.values())
         training = _training_of(variables, self._wrapping, self._start)
-        announce(training, [flat[i] for i in of_variables], variables)
-        filled, _ = training.filled([flat[i] for i in of_variables], variables)
-        averaged = average_existing(training.average, filled, variables)
+        averaged = average_and_exchange(training, [flat[i] for i in of_variables], variables)
         for i, gradient in zip(of_variables, averaged, strict=True):
             flat[i] = gradient
-        taped(training, averaged, variables, filled)
-        with tf.control_dependencies(_results_of_the_node(training, averaged)):
-            training.exchange()
         return tf.nest.pack_sequence_as(sources, flat)
 
     def get_local_and_global_gradients(self, target: Any, sources: Any, *a: Any, **k: Any) -> Any:
@@ -209,6 +204,19 @@ class _Distributed:
         """TensorFlow's method, of this rank alone; it calls ``gradient`` many times."""
         with _without_averaging(self):
             return super().batch_jacobian(*args, **kwargs)  # type: ignore[misc]
+
+
+def average_and_exchange(
+    training: VariablesTraining, gradients: list[Any], variables: list[Any]
+) -> list[Any]:
+    """Return the averaged gradients of a tape, and run their round."""
+    announce(training, gradients, variables)
+    filled, _ = training.filled(gradients, variables)
+    averaged = average_existing(training.average, filled, variables)
+    taped(training, averaged, variables, filled)
+    with tf.control_dependencies(_results_of_the_node(training, averaged)):
+        training.exchange()
+    return averaged
 
 
 def _results_of_the_node(training: VariablesTraining, averaged: list[Any]) -> list[Any]:

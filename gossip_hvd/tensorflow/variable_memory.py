@@ -21,8 +21,8 @@ import tensorflow as tf
 from tensorflow.python.eager import context
 
 from gossip_hvd.adapter.variables.overlap import buckets_of
-from gossip_hvd.buffer.layout import ALIGN, Field, Layout
-from gossip_hvd.buffer.memory import Bytes, PlainMemory
+from gossip_hvd.buffer.layout import Field, Layout
+from gossip_hvd.buffer.memory import Bytes, PlainMemory, aligned_bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
@@ -121,7 +121,7 @@ class Pack:
 
     def read(self, flat: Bytes) -> Array:
         """Return a copy of the pack's values."""
-        copy = _aligned(self._nbytes)
+        copy = aligned_bytes(self._nbytes)
         np.concatenate([flat[run] for run in self._runs], out=copy)
         return copy.view(self._numpy_dtype).reshape(self._shape)
 
@@ -130,13 +130,6 @@ class Pack:
         if len(self._runs) > 1:
             return self.read(flat)
         return flat[self._runs[0]].view(self._numpy_dtype).reshape(self._shape)
-
-
-def _aligned(nbytes: int, allocate: Callable[..., Bytes] = np.empty) -> Bytes:
-    """Return new memory that TensorFlow can use as a tensor without copying it."""
-    raw = allocate(nbytes + ALIGN, np.uint8)
-    start = -raw.ctypes.data % ALIGN
-    return raw[start : start + nbytes]
 
 
 class TensorFlowMemory(PlainMemory):
@@ -148,7 +141,7 @@ class TensorFlowMemory(PlainMemory):
     """
 
     def __init__(self, layout: Layout, variables: Mapping[str, Sequence[Any]]) -> None:
-        super().__init__({slot: _aligned(layout.nbytes, np.zeros) for slot in variables})
+        super().__init__({slot: aligned_bytes(layout.nbytes, np.zeros) for slot in variables})
         self._layout = layout
         self._variables = {
             slot: {i: native(v) for i, v in enumerate(listed) if v is not None}
@@ -256,7 +249,7 @@ class TensorFlowMemory(PlainMemory):
         """Move the gradients to new memory if a tensor still uses the old; any thread may call."""
         with self._lock:
             if slot == GRADIENTS and self._exported() is not None:
-                moved = _aligned(self._layout.nbytes)
+                moved = aligned_bytes(self._layout.nbytes)
                 moved[...] = self[slot]
                 self[slot] = moved
                 self._exported = lambda: None

@@ -95,6 +95,12 @@ def _broadcast_now(variables: Sequence[Any], root_rank: int, state: Sequence[Any
     wait_for_receivers(world, "broadcast_variables")
 
 
+def copy_from_rank(variables: Sequence[Any], root_rank: int, what: str) -> None:
+    """Overwrite those variables that differ between the ranks; all must call, with the same."""
+    for i in find_differing(session.current().world, [*map(_digest_of, variables)], what):
+        _broadcast(variables[i], root_rank, what)
+
+
 def _digest_of(variable: Any) -> str:
     return digest_of_array(np.asarray(_values(variable)))
 

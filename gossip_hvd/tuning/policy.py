@@ -50,9 +50,8 @@ BUDGET, SHORTEST_RUN = 0.015, 1000
 LEAST_LOSS = 0.1
 """The part of each step of a failed trial that counts as lost in any case."""
 
-RESTART_SECONDS, MERGE_COPIES = 0.2, 3
-"""What leaving the host library and returning costs; the copies of the model that gossip sends
-in its first round and in the merge after it."""
+MERGE_COPIES = 3
+"""The copies of the model that gossip sends in its first round and in the merge after it."""
 
 MOST_ROUNDS = 100
 """Between two reviews."""
@@ -246,8 +245,6 @@ def _end_trial(state: PolicyState, review: Review, estimates: Estimates) -> Poli
     rounds = state.warm_up + review.steps.timed
     step = estimates.step(kept)
     lost = rounds * max(LEAST_LOSS * step, estimates.step(tried) - step)
-    if tried.is_host != kept.is_host:
-        lost += RESTART_SECONDS
     if bool(tried.method) != bool(kept.method):
         lost += MERGE_COPIES * estimates.model.transfer
     return replace(state, lost=state.lost + lost)

@@ -134,7 +134,7 @@ def test_broadcast(me: Rank) -> None:
                 assert np.array_equal(found, values(root, length, "uint8"))
 
 
-@pytest.mark.extended(except_rows="4x1-node")
+@pytest.mark.extended(except_rows="4x1-auto")
 @on_ranks(JOBS, bare=True)
 def test_a_broadcast_of_many_arrays_shows_its_progress(me: Rank) -> None:
     lengths = (*LENGTHS, 3_000_001)

@@ -17,7 +17,7 @@ from gossip_hvd.collectives.encoding import (
 )
 from gossip_hvd.collectives.executor import Executor
 from gossip_hvd.collectives.inline import deliver, is_small, nbytes, packed
-from gossip_hvd.collectives.joining import Follow, Joined, StepCounter, StepReport
+from gossip_hvd.collectives.joining import CONFIRMED, Follow, Joined, StepCounter, StepReport
 from gossip_hvd.collectives.request import OPS, Request, Response
 from gossip_hvd.failures.deadlock import OWN_DECISION
 
@@ -157,7 +157,7 @@ def followed(coordinator: Coordinator, rank: int) -> list[str]:
     responses = coordinator.outgoing[rank]
     names = [getattr(r, "optimizer", "joined") for r in responses if isinstance(r, Follow | Joined)]
     coordinator.outgoing[rank].clear()
-    return names
+    return [name for name in names if name != CONFIRMED]
 
 
 def test_a_rank_that_has_joined_follows_every_step_of_the_others() -> None:
@@ -309,7 +309,7 @@ def test_messages_arrive_as_they_were_sent() -> None:
     coordinator.announce(0, requests, 0)
     responses = coordinator.outgoing[0]
     assert decode_responses(0, encode(responses)) == responses
-    assert [one.order for one in responses] == [1, 2, 3]
+    assert [one.order for one in responses if not isinstance(one, Follow)] == [1, 2, 3]
     responses[1] = responses[1]._replace(values=b"[]" * 12)
     assert decode_responses(0, encode(responses)) == responses
 

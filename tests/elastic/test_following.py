@@ -11,6 +11,7 @@ import numpy as np
 from losses import Job, SimulatedPost, all_agree
 from repeats import repeats
 
+from gossip_hvd.collectives.joining import CONFIRMED
 from gossip_hvd.collectives.named import Handle
 from gossip_hvd.elastic.operations import LastingOperations
 from gossip_hvd.topology.nodes import Cluster
@@ -76,7 +77,7 @@ class Program:
                 return
             if key is None:
                 self._repeats = False
-            else:
+            elif key != CONFIRMED:
                 self._operations.step(key)
 
 

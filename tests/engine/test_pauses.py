@@ -1,9 +1,8 @@
-"""What waits, and for how long: a poll's pause, Python's collector, a Horovod without work."""
+"""What waits, and for how long: a poll's pause, and Python's collector."""
 
 from __future__ import annotations
 
 import gc
-import os
 from types import SimpleNamespace
 
 import pytest
@@ -11,7 +10,6 @@ import pytest
 from gossip_hvd.engine import progress
 from gossip_hvd.engine.progress import drive
 from gossip_hvd.failures.waits import Facts
-from gossip_hvd.job.environment import horovod_variables
 
 
 def test_pauses_grow_with_a_wait_and_begin_anew_after_much_work(
@@ -44,16 +42,3 @@ def test_the_collector_waits_during_rounds_and_is_left_as_it_was(enabled: bool) 
         assert gc.isenabled() == enabled
     finally:
         gc.enable()
-
-
-@pytest.mark.parametrize(
-    ("given", "idle", "cycle"), [(None, True, "10"), ("2", True, "2"), (None, False, None)]
-)
-def test_a_horovod_without_work_wakes_less_often_unless_the_user_says_how_often(
-    given: str | None, idle: bool, cycle: str | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    name = "HOROVOD_CYCLE_TIME"
-    monkeypatch.setenv(name, given) if given else monkeypatch.delenv(name, raising=False)
-    with horovod_variables("torch", "", idle=idle):
-        assert os.environ.get(name) == cycle
-    assert os.environ.get(name) == given

@@ -86,7 +86,7 @@ class Program(Model):
         self._built, self.method, self._others, self._log = engine, engine.method, others, log
         self._record, self.skipped = engine.ctx.record, 0
         self.listeners, self.driver = StepListeners(), RoundDriver(self._record)
-        self.callbacks, self.host = Callbacks(), HostReduction("model")
+        self.callbacks, self.host = Callbacks(), HostReduction()
         self._compresses = False
         self.first_meeting, self.options = FirstMeeting(keeps=False), EngineOptions()
         terminator = SimpleNamespace(stepped=lambda: log.append("completed"))
@@ -95,7 +95,7 @@ class Program(Model):
             "roster": SimpleNamespace(data_rank_of=int),
             "services": {},
         }
-        self.session = SimpleNamespace(scope="node", terminator=terminator, **equal)  # type: ignore[assignment]
+        self.session = SimpleNamespace(delegates=lambda _: False, terminator=terminator, **equal)
 
     def _keep_weights(self) -> None:
         self._log.append("aside")

@@ -99,7 +99,7 @@ def test_what_another_thread_may_begin_blocks_nobody() -> None:
             return self.key if self.is_overdue else ""
 
     activity, model = Activity(0, 2, "here"), Model()
-    activity.operations = Calls("operations", 7)
+    activity.operations = (Calls("operations", 7),)
     activity.recorders.add(model)
     activity.skipping.add(model)
     operation = Facts("rank 0 waits for allreduce", key="operations", sequence=7, partners=(1,))

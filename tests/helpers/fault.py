@@ -115,7 +115,11 @@ def train(steps, at=20, fault=None, ranks=(1,), where="step", workers=0, width=2
 """
 )
 
-SHORT_TIMEOUTS = {"GOSSIP_HVD_STALL_TIMEOUT": "6", "GOSSIP_HVD_STALL_WARNING": "3"}
+SHORT_TIMEOUTS = {
+    "GOSSIP_HVD_STALL_TIMEOUT": "6",
+    "GOSSIP_HVD_STALL_WARNING": "3",
+    "GOSSIP_HVD_SHUTDOWN_TIMEOUT": "6",
+}
 NEVER = {"GOSSIP_HVD_STALL_TIMEOUT": "300"}
 TWO_NODES = "node_size=2"
 

@@ -77,8 +77,8 @@ FAULTS: tuple[Fault, ...] = (
         "model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.01)), 'mse')\n"
         "x = numpy.ones((4000, 3), 'float32')\n"
         "model.fit(x, x[:, :1], batch_size=4, verbose=0, callbacks=[Slow()])",
-        1,
-        r"rank 0 raised; the job ends(.|\n)*Horovod has been shut down",
+        75,
+        r"no progress for \d+ s on host \S+: rank 0",
         environ=SHORT_TIMEOUTS | {"KERAS_BACKEND": "tensorflow"},
     ),
     Fault("SIGKILL of a rank", "train(4000, 20, lambda: kill(9))", 137, killed("1")),
@@ -361,7 +361,7 @@ FAULTS: tuple[Fault, ...] = (
         "a rank that calls an extra collective",
         "train(4000, 20, lambda: (mark(), hvd.allreduce(torch.ones(2), name='extra')))",
         1,
-        r"allreduce 'torch.extra' has waited \d s for ranks \[0\]",
+        r"OrderError: .*waits for ranks \[0\] to allreduce 'extra'",
         environ=SHORT_TIMEOUTS,
     ),
     Fault(

@@ -92,9 +92,9 @@ OUTPUT: tuple[Fault, ...] = (
     Fault(
         "a stall in Keras's fit on TensorFlow, with a limit below the time of the warning",
         TENSORFLOW,
-        1,
-        r"rank \(marked by \"!\"\) is stalled for longer than 6 seconds",
-        environ={"GOSSIP_HVD_STALL_TIMEOUT": "6", "KERAS_BACKEND": "tensorflow"},
+        75,
+        r"no progress for \d+ s on host \S+: rank 0",
+        environ=SHORT_TIMEOUTS | {"GOSSIP_HVD_STALL_WARNING": "60", "KERAS_BACKEND": "tensorflow"},
     ),
     Fault(
         "a rank that leaves early, where Horovod's stall check is off",

@@ -53,8 +53,6 @@ QUIET = {
     "OMPI_MCA_mpi_yield_when_idle": "1",
     **MPICH_YIELDS,
     "OMP_NUM_THREADS": "1",
-    # By default the thread of every Horovod wakes up each millisecond, also while its job waits.
-    "HOROVOD_CYCLE_TIME": "5",
     "TF_CPP_MIN_LOG_LEVEL": "3",
     "TF_ENABLE_ONEDNN_OPTS": "1",
     # On one core TensorFlow would have one thread, which a test that holds up backward occupies.

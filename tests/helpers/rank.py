@@ -154,7 +154,6 @@ def run(entry: dict[str, Any], comm: Any, folder: Path) -> str:
     random.seed(0)
     np.random.seed(0)
     reset_framework(job.adapter)
-    os.environ["HOROVOD_CYCLE_TIME"] = cycle(job, test.bare)
     try:
         if not test.bare:
             importlib.import_module(ADAPTERS[job.adapter][0]).init(
@@ -169,16 +168,6 @@ def run(entry: dict[str, Any], comm: Any, folder: Path) -> str:
         gc.collect()
         gc.freeze()  # What is left is a framework's million objects; no need to visit them again.
     return ""
-
-
-def cycle(job: Job, bare: bool) -> str:
-    """Milliseconds between two cycles of Horovod's thread, which cost time even without work.
-
-    It has no work in a node of one rank. Small jobs of PyTorch keep Horovod's default.
-    """
-    if job.scope == "node" and job.node_size == 1 and not (bare or job.sites):
-        return "20"
-    return "5" if job.adapter != "torch" else "3" if job.ranks > 2 else "1"
 
 
 def reset_framework(adapter: str) -> None:

@@ -51,7 +51,7 @@ class Job:
     """
 
     ranks: int
-    scope: str = "node"
+    scope: str = "auto"
     node_size: int | None = 1
     adapter: str = "torch"
     sites: str | None = None
@@ -70,24 +70,24 @@ class Job:
         return [list(range(a, min(a + size, self.ranks))) for a in range(0, self.ranks, size)]
 
 
-ALONE = [Job(1), Job(1, "world")]
-PAIRS = [Job(2), Job(2, "world"), Job(4, "node", 2), Job(4, "world", 2)]
+ALONE = [Job(1, "node"), Job(1, "world")]
+PAIRS = [Job(2, "node"), Job(2, "world"), Job(4, "node", 2), Job(4, "world", 2)]
 """Two nodes of equal size."""
 UNEVEN = [Job(3, "node", 2), Job(3, "world", 2), Job(5, "node", 3)]
-ODD = [Job(3), Job(4), Job(4, "world")]
+ODD = [Job(3, "node"), Job(4, "node"), Job(4, "world")]
 ONE_NODE = [Job(2, "node", 2), Job(4, "world", None)]
 ALL = [*ALONE, *ONE_NODE, *PAIRS, *ODD, *UNEVEN]
 BOTH_SCOPES = [Job(4, "node", 2), Job(4, "world", 2)]
 
-THREE_NODES = [Job(3), Job(5, "node", 2), Job(5, "world", 2)]
+THREE_NODES = [Job(3, "node"), Job(5, "node", 2), Job(5, "world", 2)]
 """The fewest nodes on which gossip differs from the exact mean, also with several ranks a node."""
 
-FEW_RANKS = [Job(3, "node", 2), Job(2, "world")]
-"""Two nodes in both scopes, for TensorFlow and Keras, where each rank traces for seconds."""
-EQUAL_NODES = [Job(4, "node", 2), Job(2, "world")]
+FEW_RANKS = [Job(3, "auto", 2), Job(2, "world")]
+"""A node of two ranks and one of one, for TensorFlow, where each rank traces for seconds."""
+EQUAL_NODES = [Job(4, "auto", 2), Job(2, "world")]
 """The same for tests whose expected values are those of two equal nodes."""
 
-QUICK = [Job(2, adapter=adapter) for adapter in ADAPTERS]
+QUICK = [Job(2, scope, adapter=adapter) for adapter in ADAPTERS for scope in ("auto", "node")]
 """The jobs that ``make test-quick`` launches: two ranks of each adapter."""
 
 
@@ -161,7 +161,7 @@ def _verdicts(request: pytest.FixtureRequest, ranks: int, adapter: str) -> dict[
 def _twin_of(item: pytest.Function) -> str:
     """The id of the same check in a job that differs only in its scope."""
     job = item.callspec.params["job"]
-    twin = replace(job, scope="world" if job.scope == "node" else "node")
+    twin = replace(job, scope="node" if job.scope == "world" else "world")
     return item.nodeid.replace(f"[{job}]", f"[{twin}]")
 
 

@@ -75,8 +75,8 @@ class OneRank:
 @on_ranks(
     [
         *(Job(ranks) for ranks in (1, 2, 3, *soak_only(4))),
-        Job(4, "node", 2),
-        Job(5, "node", 2),
+        Job(4, "auto", 2),
+        Job(5, "auto", 2),
     ]
 )
 def test_every_method_gives_the_same_bits_on_mpi_and_on_the_simulated_wire(me: Rank) -> None:

@@ -118,9 +118,7 @@ class RareRows(Check):
 
     def _traffic(self) -> str:
         remedy = either(
-            horovod=' To send only the rows, as Horovod does, use hvd.init(horovod_scope="world") '
-            'and give the table a DistributedOptimizer with method="allreduce".',
-            attach="",
+            horovod=' To send only the rows, as Horovod does, pass method="auto".', attach=""
         )
         model = self.sampler.model()
         name = model.options.typed_name(self.method) if model else self.method.name

@@ -169,6 +169,12 @@ class StepSampler:
         return model.engine if model else None
 
     @property
+    def is_out_of_data(self) -> bool:
+        """Whether this rank only follows the steps of others, so that its weights say nothing."""
+        model = self.model()
+        return model is not None and model.is_out_of_data
+
+    @property
     def undecided(self) -> list[Subscriber]:
         """The subscribers that need the next steps of all-reduce for a verdict."""
         return [subscriber for subscriber in self._subscribers if subscriber.is_undecided]

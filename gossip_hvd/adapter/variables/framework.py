@@ -134,6 +134,9 @@ class Framework(Protocol):
     def devices(self, variables: Sequence[Any]) -> Devices:
         """Where these variables are."""
 
+    def start_nccl(self, variables: Sequence[Any], name: str) -> None:
+        """Reduce one number over all ranks on these variables' GPU, now; all ranks must call."""
+
     def average_number(self, number: Any, how: NodeAverage) -> Any:
         """One number averaged over the node."""
 

@@ -12,6 +12,7 @@ import re
 import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
@@ -20,6 +21,7 @@ from gossip_hvd.adapter import iterations
 from gossip_hvd.adapter.checks.one_model import TrainedWeights, sampled
 from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.engine_factory import GossipSupport
+from gossip_hvd.adapter.host_reduction import starting_nccl
 from gossip_hvd.adapter.model import Callbacks, Model
 from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.option_facts import facts_of
@@ -27,6 +29,7 @@ from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import Adapter, everywhere, register, run_all_pending
 from gossip_hvd.adapter.replica_repair import is_repair_due, repair_replicas
 from gossip_hvd.adapter.subscribers import observe_steps
+from gossip_hvd.adapter.variables.average_wait import AverageWait
 from gossip_hvd.adapter.variables.comparison import agreed_layout, comparable
 from gossip_hvd.adapter.variables.framework import (
     ABSENT,
@@ -44,6 +47,7 @@ from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.failures.waits import waiting
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
@@ -103,6 +107,7 @@ class VariablesTraining:
         named: the trained variables by name, without the copies.
         sampler: gives what is read of the steps to its subscribers.
         checks: compare the steps with those of other ranks.
+        average_wait: shows the watchdog when a step waits for Horovod.
         overlap: sends buckets during backward; None if rounds begin after it.
     """
 
@@ -140,7 +145,7 @@ class VariablesTraining:
         self.seconds = 0.0
         self.optimizer: Callable[[], Any] = lambda: None
         self._given, self._compresses = how, given.compression != "none"
-        self._timed = framework.timed_average()
+        self._timed, self.average_wait = framework.timed_average(), AverageWait(self.model)
         self.how = self._completed(how)
         self._places: dict[object, int] = {}
         self._variables: list[Any] = []
@@ -167,24 +172,29 @@ class VariablesTraining:
         scale = partial(model.gradient_scale, summed=summed)
         # Ranks notice a loss at different steps; before the node's average that parts no weights.
         changes = model.scale_changes(summed=summed)
-        span = model.host.span if model.host.library() else None
         return replace(
             how,
             factor=how.factor * (1.0 if changes else scale()),
             changing=scale if changes else None,
             process_set=process_set,
             prefix=model.key.replace(".", "_"),
-            routes=HostRoutes(model, span, hvd.Compression.fp16) if span else None,
+            routes=HostRoutes(model, hvd.Compression.fp16) if model.host.library() else None,
         )
 
     def _connect_host(self, layout: Layout, variables: Sequence[Any]) -> None:
         """Tell the model whether Horovod can average these variables' gradients over all ranks."""
         model, current = self.model, self.model.session
-        span = current.host_spans.get(self.framework.name)
-        is_wanted = span is not None and model.options.is_auto_method
-        serves = is_wanted and self.framework.devices(variables).fit_all_ranks(current)
+        ranks = current.host_ranks.get(self.framework.name)
+        if ranks is None or not model.options.is_auto_method:
+            return
+        devices = self.framework.devices(variables)
+        if not devices.fit_all_ranks(current):
+            return
+        if devices.gpus:
+            with starting_nccl(current) as facts, waiting(facts):
+                self.framework.start_nccl(variables, f"{self.how.prefix}_start")
         is_wide = any(one.itemsize > 2 for one in layout.fields)
-        model.host.connect(span, serves=serves, offers_fp16=is_wide and not self._compresses)
+        model.host.connect(ranks, offers_fp16=is_wide and not self._compresses)
         self.how = self._completed(self._given)
 
     @property
@@ -349,9 +359,16 @@ class VariablesTraining:
         else:
             reduce = partial(self.framework.average, list(own.values()), how)
         shortcut = self.framework.shortcut_if(self._may_update_early) if how.routes else None
-        reduced, waited = (
-            self._timed([*own.values()], reduce) if how.routes else (reduce(), math.nan)
-        )
+        is_traced = self.framework.tracing()
+        # Otherwise a graph calls Python after the average anyway.
+        must_end_wait = is_traced and how.process_set is not None and not self._runs_rounds
+        with nullcontext() if is_traced else self.average_wait.outside_graph():
+            if how.routes or must_end_wait:
+                reduced, waited = self._timed([*own.values()], reduce)
+            else:
+                reduced, waited = reduce(), math.nan
+        if must_end_wait:
+            self.call_on_host(lambda _: self.average_wait.end_in_graph(), [waited])
         averaged = dict(zip(own, reduced, strict=True))
         if self._changes_method:
             averaged = self._all_reduce_if_chosen(averaged, waited, shortcut)
@@ -444,14 +461,22 @@ class VariablesTraining:
     def _all_reduce_if_chosen(
         self, gradients: Mapping[int, Any], waited: Any, shortcut: Shortcut | None
     ) -> dict[int, Any]:
-        of_kind = self.framework.of_kind
-        dense = {i: of_kind(DENSE, one, self._variables[i]) for i, one in gradients.items()}
+        """Return the gradients; sparse ones stay so, since a dense table costs its whole size."""
+        framework, variables = self.framework, self._variables
+
+        def all_reduce(given: Mapping[int, Any]) -> dict[int, Any]:
+            dense = {i: framework.of_kind(DENSE, one, variables[i]) for i, one in given.items()}
+            means = self._run((GRADIENTS,), self._all_reduce, (), dense)
+            if not framework.tracing():
+                return means
+            kinds = {i: framework.kind(one, self.how) for i, one in given.items()}
+            return {i: framework.of_kind(kinds[i], one, variables[i]) for i, one in means.items()}
 
         def reduced(given: Mapping[int, Any]) -> dict[int, Any]:
-            all_reduce = partial(self._run, (GRADIENTS,), self._all_reduce, (), given)
-            return self.framework.run_if(self._needs_gradients, all_reduce, given, [waited])
+            trace = partial(all_reduce, given)
+            return framework.run_if(self._needs_gradients, trace, given, [waited])
 
-        return shortcut(dense, reduced) if shortcut else reduced(dense)
+        return shortcut(gradients, reduced) if shortcut else reduced(gradients)
 
     def _may_update_early(self) -> bool:
         """Return whether each variable may be updated as soon as Horovod has averaged its gradient.
@@ -465,6 +490,7 @@ class VariablesTraining:
     def _needs_gradients(self, waited: float) -> bool:
         """Return whether this library all-reduces them; if Horovod has, run the empty round now."""
         model = self.model
+        self.average_wait.end_in_graph()
         self._has_all_reduced = model.present_method.needs.replicated
         self._was_by_host = model.host.current is not None
         if not self._was_by_host:
@@ -532,6 +558,7 @@ class VariablesTraining:
 
     def _before_step(self, *rate: float) -> None:
         started = time.monotonic()
+        self.average_wait.end_in_graph()
         self._finish_others()
         self._learn(*rate)
         self.model.reduced()
@@ -552,6 +579,7 @@ class VariablesTraining:
 
     def _after_step(self, *numbers: float) -> None:
         started = time.monotonic()
+        self.average_wait.end_in_graph()
         self._finish_others()
         self._learn(*numbers)
         if not self._acts_before:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from statistics import median
 
-from gossip_hvd.buffer.device import Stopwatch
+from gossip_hvd.buffer.device import DeviceStep, Stopwatch
 from gossip_hvd.engine.autotune.processor import CpuTimes, cpu_times, this_processor
 from gossip_hvd.engine.flights.flight import Flight
 from gossip_hvd.tuning.measurements import RankSamples, RoundTimes, StepSample
@@ -29,6 +29,7 @@ class RoundTimer:
         samples: of the last steps that ``keep_sample`` was called for, but never the first step.
         alone: the last step, with the wait and the work for this model only.
         sees_backward: whether the adapter reports gradients during backward.
+        device_step: the step under way, if only the events of a GPU tell its times.
     """
 
     def __init__(
@@ -41,6 +42,7 @@ class RoundTimer:
         self.samples: deque[StepSample] = deque(maxlen=KEPT)
         self.alone = self._partners = RoundTimes(0.0, 0.0, 0.0)
         self.sees_backward, self._overlaps = False, True
+        self.device_step: DeviceStep | None = None
         self._first_gradient: float | None = None
         self._stopwatch: Stopwatch | None = None  # of this step, on a GPU
         self._stopped: deque[Stopwatch] = deque(maxlen=KEPT)  # which that GPU has yet to reach
@@ -55,9 +57,24 @@ class RoundTimer:
         self._first_gradient, self.sees_backward = self.clock(), True
         self._stopwatch = stopwatch
 
-    def waited_for_host(self, seconds: float) -> None:
+    def waited_for_host(self, seconds: float | DeviceStep) -> None:
         """Note how long this step has waited for the host library's all-reduce after backward."""
-        self._host_wait = seconds
+        if isinstance(seconds, DeviceStep):
+            self.device_step = seconds
+        else:
+            self._host_wait = seconds
+
+    def read_device_steps(self, steps: Sequence[tuple[int, DeviceStep]]) -> list[RoundTimes]:
+        """Wait for the GPU, and return the times of the last steps, given with their rounds.
+
+        Their samples are kept too.
+        """
+        times = [RoundTimes(*step.seconds(), hidden=0.0) for _, step in steps]
+        began = self.clock() - sum(one.compute + one.waited for one in times)
+        for (number, _), one in zip(steps, times, strict=True):
+            self.samples.append(StepSample(number, began, one.compute, one.waited, *CpuTimes()))
+            began += one.compute + one.waited
+        return times
 
     @contextmanager
     def working(self) -> Iterator[None]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Iterable
 from statistics import fmean, median_low
 
 from gossip_hvd.engine.autotune.round_timer import KEPT
@@ -36,8 +37,8 @@ class StepWindow:
         """Forget all but so many steps."""
         self._steps = deque([*self._steps][-count:], maxlen=KEPT)
 
-    def add(self, step: RoundTimes | None, *, mixes: bool, is_delayed: bool) -> None:
-        """Count a step, whose times are None if they are not reliable.
+    def add(self, step: RoundTimes | None, *, mixes: bool, is_delayed: bool) -> bool:
+        """Count a step, whose times are None if they are not known; return whether they count.
 
         Args:
             step: its times.
@@ -50,8 +51,14 @@ class StepWindow:
             self._mixes.append(mixes)
         if has_waited and self._untimed:
             self._untimed -= 1
-        elif has_waited and step is not None:
+            return False
+        if has_waited and step is not None:
             self._steps.append(step)
+        return has_waited
+
+    def add_times(self, steps: Iterable[RoundTimes]) -> None:
+        """Add the times of steps that were counted without them."""
+        self._steps.extend(steps)
 
     def recent_steps(self, rate: float) -> RecentSteps:
         """Return this rank's part in the vote; ``rate`` is as in ``RecentSteps``."""

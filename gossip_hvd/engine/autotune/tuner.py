@@ -21,6 +21,7 @@ from dataclasses import replace
 from statistics import fmean
 from typing import Any, NamedTuple
 
+from gossip_hvd.buffer.device import DeviceStep
 from gossip_hvd.engine.autotune import saved_choice
 from gossip_hvd.engine.autotune.announcer import Announcer
 from gossip_hvd.engine.autotune.model_group import JobTuners
@@ -289,6 +290,7 @@ class Tuner:
         self._has_chosen, self._rounds_to_review = chosen is not None, self.state.rounds_to_review
         self._window, self._lateness_vote = StepWindow(), LatenessVote(auto.method)
         self._samples, self._alarm = 0, None
+        self._device_steps: list[tuple[int, DeviceStep]] = []  # by round; the review reads them
         self._reconfigure(self.state.present)
         if self._gossips:  # It would not have begun otherwise.
             self._evidence = self._evidence._replace(is_shuffled=True)
@@ -340,21 +342,26 @@ class Tuner:
         # A delayed all-reduce would lose its late gradients by a return.
         reviews = self._auto is not None and not rounds.method.reduces_late(rounds.timing)
         is_timed = not (device and reviews) or self._rounds_to_review <= TRIAL
-        if device and reviews and is_timed:
+        on_device, timer.device_step = timer.device_step, None
+        if device and reviews and is_timed and on_device is None:
             device.synchronize()  # The host is ahead, and would take the GPU's work for a wait.
         timer.round_begins(rounds.early, rounds.progress.cpu_seconds)
         yield from self._ratio.with_probes(round_) if self._ratio else round_
         timer.round_ends()
-        is_sampled = is_timed and timer.keep_sample(number)
+        has_times = is_timed and on_device is None
+        is_sampled = has_times and timer.keep_sample(number)
         if reviews:
-            self._count_step(is_timed=is_timed, is_sampled=is_sampled)
+            counts = self._count_step(is_timed=has_times, is_sampled=is_sampled)
+            if counts and is_timed and on_device is not None:
+                self._device_steps.append((number, on_device))
             for subject in self._after_round(number):
                 rounds.poll()  # A peer may need a delayed round before it gets here.
                 yield subject
         seconds, cpu = timer.program_resumes()
         self._job.note_round(self, seconds, cpu)
 
-    def _count_step(self, *, is_timed: bool, is_sampled: bool) -> None:
+    def _count_step(self, *, is_timed: bool, is_sampled: bool) -> bool:
+        """Return whether the times of this step count for the review."""
         rounds, step = self.rounds, self.timer.times[-1]
         if rounds.ctx.values.device:  # The host's work may be hidden behind the GPU's.
             step = step._replace(own_work=0.0)
@@ -362,9 +369,9 @@ class Tuner:
         mixes = rounds.method.needs.replicated or any(stage.rule == "mix" for stage in stages)
         mixes = mixes and bool(rounds.ctx.layout.nbytes)
         is_delayed = self.state.present.is_delayed
-        self._window.add(step if is_timed else None, mixes=mixes, is_delayed=is_delayed)
         self._samples += is_sampled
         self._rounds_to_review -= 1
+        return self._window.add(step if is_timed else None, mixes=mixes, is_delayed=is_delayed)
 
     def _after_round(self, number: int) -> Steps:
         if self._alarm is not None:
@@ -399,6 +406,9 @@ class Tuner:
     def _review(self) -> Steps:
         """Vote, ask the policy, and do as it says."""
         state = self.state
+        self._window.add_times(self.timer.read_device_steps(self._device_steps))
+        self._samples += len(self._device_steps)
+        self._device_steps = []
         smallest = (*SMALLEST, "samples", "is_tiny")
         agreed = yield from vote(self.rounds, self._ballot(), PURPOSE, smallest)
         evidence = _evidence_in(agreed)

@@ -30,8 +30,9 @@ def init(
     Args:
         comm: an mpi4py communicator, or a list of ranks; by default all ranks take part.
         process_sets: a list of ``hvd.ProcessSet``, or ``"dynamic"``; in scope ``"world"`` only.
-        horovod_scope: which ranks Horovod knows: ``"node"`` for those of one node, ``"world"`` for
-            all. By default ``GOSSIP_HVD_SCOPE``, else ``"node"``.
+        horovod_scope: ``"world"``: one Horovod spans all ranks. ``"node"``: each node has its own,
+            which never waits for another node. ``"auto"``: ``"world"``, unless nodes may be lost,
+            meet by address or are far apart. By default ``GOSSIP_HVD_SCOPE``, else ``"auto"``.
         node_size: how many consecutive ranks make a node. By default ``GOSSIP_HVD_NODE_SIZE``, else
             the ranks of a machine make a node.
         sites: the machines behind each uplink, which form one node: ``[["a1", "a2"], ["b1"]]`` or
@@ -66,8 +67,6 @@ def init(
         packages=("keras",),
         facts=_settings(),
     )
-    if backend.name == "tensorflow":
-        import_module("gossip_hvd.tensorflow.host_library").watch_graphs_of_the_node()
     watch()
 
 

@@ -186,9 +186,13 @@ def _probe(
     if not (sampled or blocks or _is_read(sampler, Values.TABLES)):
         return None
     report_blocks = _block_reporter(sampler, blocks, own, variables, found)
+    # A sparse gradient is sampled as zeros, and TensorFlow copies its whole table for each read.
+    key = framework().key
+    sparse = {key(v) for g, v in zip(grads, variables, strict=False) if _is_sliced(g)}
+    read = [None if key(variable) in sparse else variable for variable, _ in sampled.values()]
     if sampled:
         found["used"] = _sample_gradients(sampled, grads, variables)
-        found["before"] = _sample(sampled, [v for v, _ in sampled.values()])
+        found["before"] = _sample(sampled, read)
     if sampled and sampler.chooses_method:
         found["own"] = _sample_gradients(sampled, own, variables)
     as_stepped = _as_stepped(training, optimizer, sampled, grads, variables, found)
@@ -212,7 +216,7 @@ def _probe(
 
     def after_update(due: Any) -> None:
         if sampled:
-            found["after"] = _sample(sampled, [v for v, _ in sampled.values()])
+            found["after"] = _sample(sampled, read)
         tried = _tried(training, optimizer) if sampled else None
         reads = [] if tried is None else version_of(tried).state(tried)
         _call_if(due, sampler, on_host, found, reads)
@@ -294,7 +298,7 @@ def _weigh_if(due: Any, training: VariablesTraining) -> None:
     sampler.read_weights = weights_now
 
     def on_host(_: dict[str, Any]) -> bool:
-        if sampler.wants(Values.WEIGHTS):
+        if sampler.wants(Values.WEIGHTS) and not sampler.is_out_of_data:
             with sampler.reading(Values.WEIGHTS):
                 sampler.weighed(weights_now())
         return False

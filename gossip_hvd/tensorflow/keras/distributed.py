@@ -22,7 +22,7 @@ from gossip_hvd.adapter.variables.training import VariablesTraining, Wrapping, c
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.methods.plan import WEIGHTS
-from gossip_hvd.tensorflow.joining import announce
+from gossip_hvd.tensorflow.announcing import announce
 from gossip_hvd.tensorflow.keras.arguments import history_of, refuse_distribution
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.checked_steps import check_before_average, checked

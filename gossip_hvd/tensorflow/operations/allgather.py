@@ -78,7 +78,7 @@ def grouped_allgather(
     tensors = [tensor_of(tensor) for tensor in tensors]
 
     def gather(*inputs: Any) -> list[Any]:
-        if not horovod_answers(process_set):
+        if not horovod_answers(process_set, inputs):
             outputs = world_operation("allgather", inputs, name, dtypes_of(inputs))
             return [with_rows(out, x) for out, x in zip(outputs, inputs, strict=True)]
         names = [name and f"{name}_{i}" for i in range(len(inputs))]

@@ -145,7 +145,7 @@ def _reduce_sparse(
     slices: Any, name: str | None, ignore_name_scope: bool, process_set: Any, how: dict[str, Any]
 ) -> Any:
     """The slices of all ranks, one behind the other."""
-    if horovod_answers(process_set):
+    if horovod_answers(process_set, [slices.values]):
         which = horovod_arguments("allreduce", name, ignore_name_scope, process_set)
         sent = tf.IndexedSlices(
             countable(slices.values, "allreduce"), slices.indices, slices.dense_shape

@@ -54,7 +54,7 @@ def alltoall(
     given = [] if splits is None else [tf.cast(splits, tf.int32)]
 
     def send(*inputs: Any) -> list[Any]:
-        if horovod_answers(process_set):
+        if horovod_answers(process_set, inputs):
             which = horovod_arguments("alltoall", name, ignore_name_scope, process_set)
             equal = tf.constant([], tf.int32)
             sent = countable(inputs[0], "alltoall")

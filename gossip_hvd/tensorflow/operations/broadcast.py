@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import horovod.tensorflow as horovod
@@ -18,6 +19,7 @@ from gossip_hvd.tensorflow.operations.dispatch import (
     reduce_dense,
     reducible,
     tensor_of,
+    unless_refused,
     with_shapes,
     world_operation,
 )
@@ -52,13 +54,22 @@ def broadcast(
     """
     tensor = tensor_of(tensor)
 
-    def send(*inputs: Any) -> list[Any]:
-        if horovod_answers(process_set):
-            which = horovod_arguments("broadcast", name, ignore_name_scope, process_set)
-            root = _for_horovod(root_rank)
-            return [horovod.broadcast(reducible(inputs[0], "broadcast"), root, **which)]
+    def by_horovod(tensor: Any) -> list[Any]:
+        which = horovod_arguments("broadcast", name, ignore_name_scope, process_set)
+        return [horovod.broadcast(reducible(tensor, "broadcast"), _for_horovod(root_rank), **which)]
+
+    def by_library(*inputs: Any) -> list[Any]:
         outputs = world_operation("broadcast", inputs, name, dtypes_of(inputs), root=root_rank)
         return with_shapes(outputs, inputs)
+
+    def send(one: Any) -> list[Any]:
+        if horovod_answers(process_set, [one]):
+            return by_horovod(one)
+        # Outside a graph Horovod may try whatever it could sum, since a refusal can be caught.
+        if tf.executing_eagerly() and horovod_answers(process_set, [one], horovod.Sum):
+            ways = partial(by_horovod, one), partial(by_library, one)
+            return unless_refused("broadcast", [one], *ways)
+        return by_library(one)
 
     def backward(gradients: Sequence[Any], outputs: Sequence[Any]) -> list[Any]:
         mean = reduce_dense(gradients, process_set=process_set)[0]

@@ -1,7 +1,8 @@
 """What all operations share: who takes part, who does the work, names, limits and gradients.
 
-Outside a graph an operation is done at once. In a graph it is one ``numpy_function``, which gets
-its name while the graph is traced, because several may run at once.
+Horovod or this library carries an operation out; see ``horovod_answers``. In a graph this library's
+is one ``numpy_function``, which gets its name while the graph is traced, because several may run at
+once.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -17,15 +19,25 @@ import numpy as np
 import tensorflow as tf
 from horovod.common.exceptions import HorovodInternalError
 
+from gossip_hvd.buffer.layout import ALIGN
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.named import Handle
 from gossip_hvd.collectives.reductions import OVER_THE_WORLD, reduction
+from gossip_hvd.collectives.request import HOROVOD_REFUSAL
 from gossip_hvd.collectives.script_calls import ScriptCalls
 from gossip_hvd.errors import ConfigError, failing_as
 from gossip_hvd.job import ranks, session
+from gossip_hvd.tensorflow.operations.folding import not_constant
+from gossip_hvd.tensorflow.operations.watching import watched
 from gossip_hvd.tensorflow.traced_lines import traced_line
 from gossip_hvd.tensorflow.variable_memory import native
+
+HOROVODS_DTYPES = (tf.int32, tf.int64, tf.float16, tf.float32, tf.float64)
+"""The dtypes that Horovod takes in all its operations."""
+
+FEW = 1 << 12
+"""Elements up to which this library reduces a tensor in less time than one of Horovod's cycles."""
 
 _traced: WeakKeyDictionary[Any, Counter[Hashable]] = WeakKeyDictionary()
 
@@ -66,10 +78,18 @@ def world_operation(
             return _submit(kind, [np.require(a, requirements="C") for a in arrays], name, details)
 
     if tf.executing_eagerly():
-        return [tf.convert_to_tensor(r) for r in body(*(np.asarray(t) for t in tensors))]
+        return [_tensor_sharing(r) for r in body(*(np.asarray(t) for t in tensors))]
     with tf.device("/cpu:0"):
         results = tf.numpy_function(body, tensors, list(dtypes), stateful=True)
     return list(results) if isinstance(results, list | tuple) else [results]
+
+
+def _tensor_sharing(array: Array) -> Any:
+    """Return a result as a tensor, which shares a large array's memory where it can."""
+    is_plain = array.dtype.kind in "fiu" and array.dtype.isbuiltin == 1 and array.flags.writeable
+    if array.size > FEW and is_plain and array.ctypes.data % ALIGN == 0:
+        return tf.experimental.dlpack.from_dlpack(array.__dlpack__())
+    return tf.convert_to_tensor(array)
 
 
 def _submit(
@@ -99,18 +119,16 @@ def _require_32_bits(handle: Handle) -> None:
         )
 
 
-def horovod_answers(process_set: Any) -> bool:
-    """Whether Horovod itself knows the ranks that take part.
+def is_subset(process_set: Any) -> bool:
+    """Return whether a process set is one of Horovod's, and not that of all ranks.
 
     Raises:
         ConfigError: in scope ``"node"``, for a process set other than the node's.
     """
     current = session.current()
-    if current.scope == "world":
-        return True
     if process_set is None or process_set is horovod.global_process_set:
         return False
-    if process_set is current.process_sets.get("tensorflow"):
+    if current.scope == "world" or process_set is current.process_sets.get("tensorflow"):
         return True
     raise ConfigError(
         "process_set: in scope 'node' Horovod knows the ranks of one node only. Use "
@@ -118,18 +136,46 @@ def horovod_answers(process_set: Any) -> bool:
     )
 
 
+def horovod_answers(process_set: Any, tensors: Sequence[Any], op: Any = None) -> bool:
+    """Return whether Horovod carries out an operation; equal on ranks whose calls match.
+
+    Over all ranks that is a sum or a mean, or any operation on a GPU. A rank in Horovod's ``join``
+    can take part in no other, and this library is faster for a single small tensor.
+
+    Args:
+        process_set: the ranks that take part.
+        tensors: the inputs.
+        op: the reduction, if this is an all-reduce.
+    """
+    if is_subset(process_set):
+        return True
+    if session.current().scope == "node" or op in (horovod.Min, horovod.Max, horovod.Product):
+        return False
+    if op == horovod.Adasum:
+        return True
+    if tensors[0].dtype not in HOROVODS_DTYPES or len({*dtypes_of(tensors)}) > 1:
+        return False
+    sizes = [tensor.shape.num_elements() or 0 for tensor in tensors]
+    if op is not None and max(sizes) > counting.MOST:
+        return False
+    if has_gpu_operations():  # Horovod's ``join`` makes its zeros on one kind of device.
+        return all("CPU" not in tensor.device for tensor in tensors)
+    return op is not None and not (tf.executing_eagerly() and len(sizes) == 1 and sizes[0] <= FEW)
+
+
+def has_gpu_operations() -> bool:
+    """Return whether Horovod was built with NCCL, and TensorFlow sees a GPU."""
+    return bool(horovod.nccl_built() and tf.config.get_visible_devices("GPU"))
+
+
 def rank_in(process_set: Any) -> Any:
     """This rank's position among the ranks that take part, as an int32 tensor."""
-    return as_tensor(
-        _given(process_set).rank if horovod_answers(process_set) else ranks.collective_rank
-    )
+    return as_tensor(process_set.rank if is_subset(process_set) else ranks.collective_rank)
 
 
 def size_of(process_set: Any) -> Any:
     """The number of ranks that take part, as an int32 tensor."""
-    return as_tensor(
-        _given(process_set).size if horovod_answers(process_set) else ranks.collective_size
-    )
+    return as_tensor(process_set.size if is_subset(process_set) else ranks.collective_size)
 
 
 def as_tensor(count: Callable[[], int], name: str | None = None) -> Any:
@@ -238,8 +284,8 @@ def differentiable(
 
 
 def countable(tensor: Any, what: str) -> Any:
-    """The tensor, unless it is too large; a graph that does not know its size looks as it runs."""
-    elements = tensor.shape.num_elements()
+    """The tensor as Horovod's input, unless it is too large; a graph may look as it runs."""
+    tensor, elements = not_constant(tensor), tensor.shape.num_elements()
     if elements is None:
         fits = tf.size(tensor, tf.int64) <= counting.MOST
         check = tf.raw_ops.Assert(condition=fits, data=[counting.too_many(what, "too many")])
@@ -252,8 +298,8 @@ def countable(tensor: Any, what: str) -> Any:
 
 def reducible(tensor: Any, what: str) -> Any:
     """The same for an all-reduce or a broadcast, which NCCL counts in 64 bits."""
-    if horovod.nccl_built() and "CPU" not in tensor.device and tf.config.get_visible_devices("GPU"):
-        return tensor
+    if has_gpu_operations() and "CPU" not in tensor.device:
+        return not_constant(tensor)
     return countable(tensor, what)
 
 
@@ -262,6 +308,24 @@ def gathered(tensor: Any, what: str, **arguments: Any) -> Any:
     tensor, ranks = countable(tensor, what), len(arguments["process_set"].ranks or ())
     counting.warn_before_gathering(what, tensor.shape.num_elements() or 0, ranks)
     return countable(horovod.allgather(tensor, **arguments), f"the result of {what}")
+
+
+def unless_refused(
+    what: str,
+    inputs: Sequence[Any],
+    by_horovod: Callable[[], list[Any]],
+    by_library: Callable[[], list[Any]],
+) -> list[Any]:
+    """Let Horovod carry out an operation over all ranks; outside a graph, repeat a refused one.
+
+    All ranks get the refusal. This library then has a result, or an error that names the ranks.
+    """
+    try:
+        return watched(what, inputs, by_horovod)
+    except tf.errors.OpError as error:
+        if not HOROVOD_REFUSAL.search(error.message):
+            raise
+    return by_library()
 
 
 def reduce_dense(
@@ -282,16 +346,26 @@ def reduce_dense(
     """
     if not tensors:
         return []
-    if not horovod_answers(process_set):
+    if not horovod_answers(process_set, tensors, how.get("op", horovod.Average)):
         return _reduce_over_world(tensors, name, **how)
 
     def reduce(name: str | None, inputs: Sequence[Any]) -> list[Any]:
         which = horovod_arguments("allreduce", name, ignore_name_scope, process_set)
         inputs = [reducible(x, "allreduce") for x in inputs]
-        if len(inputs) == 1:
-            return [horovod.allreduce(inputs[0], **how, **which)]
-        return list(horovod.grouped_allreduce(list(inputs), **how, **which))
 
+        def compute() -> list[Any]:
+            if len(inputs) == 1:
+                return [horovod.allreduce(inputs[0], **how, **which)]
+            return list(horovod.grouped_allreduce(list(inputs), **how, **which))
+
+        if is_subset(process_set):
+            return compute()
+        by_library = partial(_reduce_over_world, inputs, name, **how)
+        what = f"allreduce {name!r}" if name else "allreduce"
+        return unless_refused(what, inputs, compute, by_library)
+
+    if tf.executing_eagerly():  # Horovod's own gradient serves; only graphs need our names.
+        return reduce(name, tensors)
     return differentiable(
         lambda *inputs: reduce(name, inputs),
         lambda gradients, _: reduce(name and f"{name}.gradient", gradients),
@@ -307,7 +381,7 @@ def _reduce_over_world(
     postscale_factor: float = 1.0,
     **devices: str,
 ) -> list[Any]:
-    """``reduce_dense`` where Horovod knows one node only."""
+    """``reduce_dense`` by this library."""
     packed, contexts = zip(*(compression.compress(tensor) for tensor in tensors), strict=True)
 
     def reduce(*inputs: Any) -> list[Any]:

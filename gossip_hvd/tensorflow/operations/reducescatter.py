@@ -124,7 +124,7 @@ def grouped_reducescatter(
         )
 
     def reduce(*inputs: Any) -> list[Any]:
-        if horovod_answers(process_set):
+        if horovod_answers(process_set, inputs):
             return by_horovod(inputs)
         details = {
             "op": reduction_name(op),

@@ -23,8 +23,8 @@ from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.job.context import HostRanks
 from gossip_hvd.job.horovod import counterparts
-from gossip_hvd.job.host_span import HostSpan
 from gossip_hvd.methods import Method
 from gossip_hvd.rendezvous.run_folder import current_task
 from gossip_hvd.settings import setting
@@ -136,12 +136,14 @@ def attach(
     if isinstance(session.started("torch"), torchrun.Backend):
         # Groups of its own, since ranks may order the operations of two optimizers differently.
         current.process_sets["torch"] = torchrun.own_set(current.cluster.nodes)
-        current.host_spans.pop("torch", None)
+        current.host_ranks.pop("torch", None)
         if settled.is_auto_method and current.may_use_host:
-            size, on_cpu = current.world.size, any(p.is_cpu for _, p in named)
-            for_cpu = any(gather_values(current.world, on_cpu, "attach"))
-            all_ranks = torchrun.own_set([range(size)], for_cpu=for_cpu)
-            current.host_spans["torch"] = HostSpan("torch.distributed", all_ranks, size)
+            mine = any(p.is_cpu for _, p in named), bool(running())
+            on_cpu, has_others = map(
+                any, zip(*gather_values(current.world, mine, "attach"), strict=True)
+            )
+            all_ranks = torchrun.set_of_all_ranks(for_cpu=on_cpu, is_first=not has_others)
+            current.host_ranks["torch"] = HostRanks("torch.distributed", all_ranks)
         if len(current.cluster.flat.nodes) > len(current.cluster.nodes) and any(
             dtensors.is_dtensor(p) for _, p in named
         ):

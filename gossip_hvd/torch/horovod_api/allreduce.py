@@ -16,10 +16,11 @@ from horovod.torch.mpi_ops import handle_average_backwards_compatibility as redu
 
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.operations.handles import Pending, begin, synchronize
+from gossip_hvd.torch.core.operations.own_operations import OwnOperation
 from gossip_hvd.torch.core.operations.process_sets import (
     ProcessSet,
     global_process_set,
-    horovod_set,
+    has_own_operations,
 )
 
 Tensors = Sequence[torch.Tensor]
@@ -375,7 +376,7 @@ def sparse_allreduce_async(
         tensor([0., 2.])
     """
     pair = {"indices": tensor._indices().transpose(0, 1).contiguous(), "values": tensor._values()}
-    if horovod_set(process_set) is None:
+    if session.current().scope == "node" and has_own_operations(process_set):
         # One operation: with on_node_loss="continue" a rank may be lost between two.
         handles = [begin("allgather", [*pair.values()], name, process_set, grouped=True)]
     else:
@@ -386,7 +387,8 @@ def sparse_allreduce_async(
         all_indices, all_values = gathered if len(gathered) > 1 else gathered[0]
         if op == Average:
             # The job may have lost ranks since the operation; its response has a row for each term.
-            response = handles[0].handle and handles[0].handle.response
+            first = handles[0]
+            response = first.handle.response if isinstance(first, OwnOperation) else None
             all_values = all_values / (len(response.rows) if response else process_set.size())
         if all_indices.dim() == 0 or all_values.dim() == 0:
             return torch.zeros_like(tensor)

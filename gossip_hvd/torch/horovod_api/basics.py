@@ -9,7 +9,6 @@ import horovod.torch as horovod
 from gossip_hvd.adapter.start import start_session
 from gossip_hvd.advice import advise_for_attach
 from gossip_hvd.job import session
-from gossip_hvd.job.horovod import Timeline
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.core.groups.default_group import export_ranks
 from gossip_hvd.torch.core.operations.process_sets import global_process_set, register
@@ -32,9 +31,9 @@ def init(
     Args:
         comm: an mpi4py communicator or a list of world ranks; by default all ranks.
         process_sets: a list of ``ProcessSet`` objects, or ``"dynamic"``.
-        horovod_scope: ``"node"``: each node has its own Horovod, which never waits for another
-            node. ``"world"``: one Horovod for all ranks, for scripts that call the operations of
-            ``horovod.torch`` themselves. By default ``GOSSIP_HVD_SCOPE``, else ``"node"``.
+        horovod_scope: ``"world"``: one Horovod spans all ranks. ``"node"``: each node has its own,
+            which never waits for another node. ``"auto"``: ``"world"``, unless nodes may be lost,
+            meet by address or are far apart. By default ``GOSSIP_HVD_SCOPE``, else ``"auto"``.
         node_size: the number of consecutive ranks that form a virtual node. By default
             ``GOSSIP_HVD_NODE_SIZE``, else a node is a physical machine.
         sites: the machines behind each uplink, which form one node: ``[["a1", "a2"], ["b1"]]`` or
@@ -70,7 +69,7 @@ def init(
     current = session.current()
     global_process_set.ranks = list(range(current.world.size))
     export_ranks(current)
-    if is_first and current.scope == "node":
+    if is_first:
         register(process_sets)
 
 
@@ -79,7 +78,6 @@ def start_timeline(file_path: str, mark_cycles: bool = False) -> None:
 
     The job must have been started with ``HOROVOD_TIMELINE=DYNAMIC``. In scope ``node`` each node
     has its own Horovod: node 0 writes to ``file_path``, node k to ``<file_path>.node<k>``.
-    After ``method="auto"`` has restarted Horovod for the n-th time, ``.restart<n>`` is appended.
 
     Args:
         file_path: the file to write, JSON.
@@ -93,7 +91,6 @@ def start_timeline(file_path: str, mark_cycles: bool = False) -> None:
     current = session.current()
     suffix = f".node{current.node}" if current.scope == "node" and current.node else ""
     horovod.start_timeline(file_path + suffix, mark_cycles)
-    current.services[Timeline] = Timeline(file_path, mark_cycles)
 
 
 def stop_timeline() -> None:
@@ -105,4 +102,3 @@ def stop_timeline() -> None:
         ...     hvd.stop_timeline()
     """
     horovod.stop_timeline()
-    session.current().services.pop(Timeline, None)

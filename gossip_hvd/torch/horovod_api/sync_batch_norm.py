@@ -1,10 +1,9 @@
-"""``SyncBatchNorm``: batch norm with the statistics of all ranks of a node, on CPU and GPU.
+"""``SyncBatchNorm``: batch norm with the statistics of all ranks, on CPU and GPU.
 
-    μ = Σᵢ Σx / n        σ² = Σᵢ Σ(x − μ)² / n        over the n values of all ranks of the node
+    μ = Σᵢ Σx / n        σ² = Σᵢ Σ(x − μ)² / n        over the n values of all ranks i
 
-By default statistics stay inside the node, in both scopes: so no node waits for another one.
-Horovod's layer uses all ranks. Sums are computed in float32 or float64 and in two passes, because
-with a large mean a single pass loses the variance to rounding.
+Sums are computed in float32 or float64 and in two passes, because with a large mean a single pass
+loses the variance to rounding.
 """
 
 from __future__ import annotations
@@ -16,12 +15,16 @@ from horovod.torch import Sum
 from torch import Tensor
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from gossip_hvd.torch.core.operations.process_sets import ProcessSet, node_process_set
+from gossip_hvd.torch.core.operations.process_sets import (
+    ProcessSet,
+    global_process_set,
+    node_process_set,
+)
 from gossip_hvd.torch.horovod_api.allreduce import allreduce_
 
 
 class SyncBatchNorm(_BatchNorm):
-    """Batch norm over the batches of all ranks of a node, for inputs of shape (N, C, …).
+    """Batch norm over the batches of all ranks, for inputs of shape (N, C, …).
 
     In training every rank of the process set must run the same forward and backward passes. N may
     differ between ranks.
@@ -33,8 +36,8 @@ class SyncBatchNorm(_BatchNorm):
             batches.
         affine: whether to learn a weight and a bias for each channel.
         track_running_stats: whether to keep running statistics for evaluation.
-        process_set: the ranks that share statistics; by default the ranks of this node.
-            ``hvd.global_process_set`` stands for all ranks, as in Horovod.
+        process_set: the ranks that share statistics; by default all ranks, as in Horovod. None
+            stands for the ranks of this node, so that no layer waits for another node.
 
     Example:
         >>> layer = hvd.SyncBatchNorm(3)
@@ -42,6 +45,7 @@ class SyncBatchNorm(_BatchNorm):
         torch.Size([8, 3, 4, 4])
     """
 
+    _spans_all_ranks = False
     _process_set: ProcessSet | None = None
 
     def __init__(
@@ -52,10 +56,12 @@ class SyncBatchNorm(_BatchNorm):
         affine: bool = True,
         track_running_stats: bool = True,
         *,
-        process_set: ProcessSet | None = None,
+        process_set: ProcessSet | None = global_process_set,
     ) -> None:
         super().__init__(num_features, eps, momentum, affine, track_running_stats)
-        self._process_set = process_set
+        # A copy or a pickle of the layer would hold a copy of the set of all ranks.
+        self._spans_all_ranks = process_set is global_process_set
+        self._process_set = None if self._spans_all_ranks else process_set
 
     def _check_input_dim(self, input: Tensor) -> None:
         if input.dim() < 2:
@@ -65,7 +71,7 @@ class SyncBatchNorm(_BatchNorm):
         """Normalise a batch of shape (N, C, …)."""
         self._check_input_dim(input)
         # In evaluation a rank may be alone: it uses running statistics, or those of its own batch.
-        members = (self._process_set or node_process_set()) if self.training else None
+        members = self._members() if self.training else None
         if members is None or (members.size() or 1) == 1:
             return super().forward(input)
         output, mean, variance, count = _Normalise.apply(  # type: ignore[no-untyped-call]
@@ -75,6 +81,11 @@ class SyncBatchNorm(_BatchNorm):
             self._track(mean, variance, count)
         result: Tensor = output
         return result
+
+    def _members(self) -> ProcessSet | None:
+        if self._spans_all_ranks:
+            return global_process_set
+        return self._process_set or node_process_set()
 
     @torch.no_grad()
     def _track(self, mean: Tensor, variance: Tensor, count: Tensor) -> None:

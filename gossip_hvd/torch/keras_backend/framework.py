@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -142,14 +141,20 @@ class Torch:
 
         def timed(gradients: Sequence[Any], average: Callable[[], list[Any]]) -> tuple[Any, float]:
             wait.start(gradients[0].device if gradients else torch.device("cpu"))
-            averaged, seconds = average(), wait.stop()
-            return averaged, math.nan if seconds is None else seconds
+            averaged, waited = average(), wait.stop()  # Horovod has blocked the host anyway.
+            return averaged, waited if isinstance(waited, float) else waited.seconds()[1]
 
         return timed
 
     def devices(self, variables: Sequence[Any]) -> Devices:
         """Return where these variables are."""
         return devices_of([*map(native, variables)])
+
+    def start_nccl(self, variables: Sequence[Any], name: str) -> None:
+        """Reduce one number over all ranks on these variables' GPU."""
+        torch.cuda.empty_cache()  # NCCL allocates outside PyTorch's cache.
+        device = next(tensor.device for tensor in map(native, variables) if tensor.is_cuda)
+        horovod.allreduce(torch.zeros(1, device=device), name=name)
 
     def average_number(self, number: Any, how: NodeAverage) -> Any:
         """Average one number over the node."""

@@ -26,7 +26,7 @@ from gossip_hvd.tensorflow.keras.versions import version_of
 pytestmark = [pytest.mark.slow, pytest.mark.keras2]
 
 TWO_NODES = on(["tensorflow"], [Job(2)])
-ONE_NODE = on(["tensorflow"], [Job(2, "node", 2)])
+ONE_NODE = on(["tensorflow"], [Job(2, "auto", 2)])
 
 
 def families():

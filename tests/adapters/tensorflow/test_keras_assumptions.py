@@ -22,7 +22,7 @@ def equal_everywhere(me, variables):
 
 @pytest.mark.extended(except_rows="2x1-node-keras-torch")
 @pytest.mark.release(except_rows="2x1-node")
-@on_ranks(on(BOTH, [Job(2), Job(2, "node", 2), Job(2, "world")]))
+@on_ranks(on(BOTH, [Job(2, "node"), Job(2, "node", 2), Job(2, "world")]))
 def test_ranks_with_different_rates_are_named_and_not_merged(me: Rank) -> None:
     optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(0.1), method="allreduce")
     model = compiled(optimizer, small())
@@ -98,7 +98,7 @@ def test_a_merge_leaves_rank_local_variables_alone(me: Rank) -> None:
     assert [float(v.numpy()[0]) for v in (shared, table, frozen)] == [0.0, me.rank - 0.5, 0.5]
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_rare_rows_are_named(me: Rank) -> None:
     cases = [(keras.optimizers.Adam, ("table", "8 of the 1000 rows", 'method="auto"'))]

@@ -76,8 +76,8 @@ def shared(me: Rank, name: str) -> Path:
     return folder
 
 
-@pytest.mark.extended(except_rows="3x2-node-keras-torch")
-@pytest.mark.release(except_rows="3x2-node")
+@pytest.mark.extended(except_rows="3x2-auto-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto")
 @on_ranks(PAIRS)
 def test_broadcast_gives_every_rank_the_roots_weights_before_the_first_step(me: Rank) -> None:
     model = compiled(hvd.DistributedOptimizer(keras.optimizers.SGD(0.0)))
@@ -90,8 +90,8 @@ def test_broadcast_gives_every_rank_the_roots_weights_before_the_first_step(me: 
         np.testing.assert_allclose(mine, wanted, rtol=1e-6)
 
 
-@pytest.mark.extended(except_rows="3x2-node-keras-torch")
-@pytest.mark.release(except_rows="3x2-node")
+@pytest.mark.extended(except_rows="3x2-auto-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto")
 @on_ranks(PAIRS)
 def test_broadcast_does_not_change_local_variables(me: Rank) -> None:
     model = network()
@@ -109,7 +109,7 @@ def test_broadcast_does_not_change_local_variables(me: Rank) -> None:
     )
 
 
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(THREE)
 def test_metrics_are_means_over_ranks_with_the_same_bits_on_all_ranks(me: Rank) -> None:
     alone, together = Record(), Record()
@@ -125,7 +125,7 @@ def test_metrics_are_means_over_ranks_with_the_same_bits_on_all_ranks(me: Rank) 
     assert len({logs["loss"] for logs in me.gather(alone.logs[-1])}) == me.size
 
 
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(THREE)
 def test_ranks_stop_and_slow_down_together(me: Rank) -> None:
     """With its own metric, each rank would decide in a different epoch."""
@@ -181,7 +181,7 @@ def stop_early_after_the_merge(me: Rank, **options) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="2x1-world-keras-torch|3x2-node-keras-torch")
+@pytest.mark.release(except_rows="2x1-world-keras-torch|3x2-auto-keras-torch")
 @on_ranks(traced_on(TWO, FEW_RANKS))
 def test_warm_up_ends_at_the_full_rate(me: Rank) -> None:
     record = Record()
@@ -198,7 +198,7 @@ def test_warm_up_ends_at_the_full_rate(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="2x1-world-keras-torch|3x2-node-keras-torch")
+@pytest.mark.release(except_rows="2x1-world-keras-torch|3x2-auto-keras-torch")
 @on_ranks(traced_on(TWO, FEW_RANKS))
 def test_a_schedule_by_epochs(me: Rank) -> None:
     record = Record()
@@ -215,8 +215,8 @@ def test_a_schedule_by_epochs(me: Rank) -> None:
         hvd.callbacks.LearningRateScheduleCallback(None, 0.5)
 
 
-@pytest.mark.release(except_rows="2x2-node-keras-torch")
-@on_ranks(on(BOTH, [Job(2, "node", 2)]))
+@pytest.mark.release(except_rows="2x2-auto-keras-torch")
+@on_ranks(on(BOTH, [Job(2, "auto", 2)]))
 def test_momentum_is_corrected_when_the_rate_changes(me: Rank) -> None:
     """The expected result is computed here: v ← μ (γ'/γ) v − γ' g."""
     results = []
@@ -240,7 +240,7 @@ def test_momentum_is_corrected_when_the_rate_changes(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(THREE)
 def test_validation_uses_the_merged_model_and_then_restores_the_replicas(me: Rank) -> None:
     seen = []
@@ -276,8 +276,8 @@ def test_validation_uses_the_merged_model_and_then_restores_the_replicas(me: Ran
     assert not differ(me.gather(values(model)))
 
 
-@pytest.mark.extended(except_rows="3x2-node-keras-torch")
-@pytest.mark.release(except_rows="3x2-node")
+@pytest.mark.extended(except_rows="3x2-auto-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto")
 @on_ranks(THREE)
 def test_batch_normalisation_is_merged_too_and_every_node_counts_once(me: Rank) -> None:
     keras.utils.set_random_seed(1)
@@ -300,7 +300,7 @@ def test_batch_normalisation_is_merged_too_and_every_node_counts_once(me: Rank) 
     np.testing.assert_allclose(model.layers[0].moving_mean.numpy(), wanted, rtol=1e-5)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_the_best_model_is_saved_by_rank_0_alone(me: Rank) -> None:
     folder = shared(me, "best")
@@ -321,7 +321,7 @@ def test_the_best_model_is_saved_by_rank_0_alone(me: Rank) -> None:
         model.fit(x, y, verbose=0, callbacks=[hvd.callbacks.BestModelCheckpoint()])
 
 
-@pytest.mark.extended(except_rows="3x2-node-keras-torch")
+@pytest.mark.extended(except_rows="3x2-auto-keras-torch")
 @pytest.mark.release(except_rows="3x2")
 @on_ranks(traced_on(UNEVEN, FEW_RANKS))
 def test_resuming_from_a_checkpoint_is_exact(me: Rank) -> None:
@@ -329,7 +329,7 @@ def test_resuming_from_a_checkpoint_is_exact(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x1-node-keras-torch")
+@pytest.mark.release(except_rows="3x1-auto-keras-torch")
 @on_ranks(traced_on(TWO, [Job(3)]))
 def test_resuming_is_exact_for_methods_with_their_own_arrays(me: Rank) -> None:
     check_resuming(me, method="slowmo")
@@ -362,7 +362,7 @@ def check_resuming(me: Rank, **options) -> None:
     assert len(list((folder / "parts").iterdir())) == 4
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_a_checkpoint_of_another_model_is_refused(me: Rank) -> None:
     folder = shared(me, "other")
@@ -371,7 +371,7 @@ def test_a_checkpoint_of_another_model_is_refused(me: Rank) -> None:
         trained(me, sgd(), small(), callbacks=[hvd.callbacks.GossipCheckpoint(folder)])
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]), bare=True)
 def test_a_job_with_other_nodes_continues_from_the_mean(me: Rank) -> None:
     folder = shared(me, "nodes")
@@ -391,7 +391,7 @@ def test_a_job_with_other_nodes_continues_from_the_mean(me: Rank) -> None:
     assert again._initial_epoch == 1
 
 
-@pytest.mark.release(except_rows="2x1-node-keras-torch")
+@pytest.mark.release(except_rows="2x1-auto-keras-torch")
 @pytest.mark.slow
 @on_ranks(on(BOTH, [Job(2)]), bare=True)
 def test_a_signal_saves_and_the_interrupted_epoch_is_repeated(me: Rank) -> None:
@@ -430,7 +430,7 @@ def test_a_signal_saves_and_the_interrupted_epoch_is_repeated(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(traced_on(TWO, [UNEVEN]))
 def test_validation_of_the_merged_model_does_not_change_training(me: Rank) -> None:
     class Look(keras.callbacks.Callback):
@@ -493,7 +493,7 @@ def test_the_logged_distance_is_an_estimate_that_waits_for_no_round(me: Rank) ->
     assert record.logs[-1]["consensus_distance"] == pytest.approx(exact, rel=0.1)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_a_save_during_fit_is_told_what_the_script_lacks(me: Rank) -> None:
     def advice(*callbacks, save_freq="epoch", **options):

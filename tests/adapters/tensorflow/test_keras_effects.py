@@ -60,7 +60,7 @@ def loops(me: Rank) -> list[type[WithOptimizer]]:
     return [WithOptimizer, WithTape] if me.job.adapter == "tensorflow" else [WithOptimizer]
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(BACKENDS)
 def test_fp16_halves_the_bytes_of_allreduce_and_other_options_are_named_once(me: Rank) -> None:
     fp16 = {"compression": hvd.Compression.fp16}
@@ -83,7 +83,7 @@ def test_fp16_halves_the_bytes_of_allreduce_and_other_options_are_named_once(me:
             assert [word in line for line in said] == [True] * (me.rank == 0), said
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(BACKENDS)
 def test_a_broadcast_after_each_epoch_keeps_the_methods_state(me: Rank) -> None:
     for loop, options in [*((loop, OUTER) for loop in loops(me)), (WithOptimizer, SPLIT)]:
@@ -93,7 +93,7 @@ def test_a_broadcast_after_each_epoch_keeps_the_methods_state(me: Rank) -> None:
             hvd.broadcast_variables([sent.weight], root_rank=1)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(BACKENDS)
 def test_assigned_weights_are_not_moved_by_the_methods_state(me: Rank) -> None:
     for loop in loops(me):

@@ -16,14 +16,12 @@ from warned import warned
 from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
-from gossip_hvd.adapter.host_reduction import MOST_REFUSALS
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
-from gossip_hvd.job import session
 
 pytestmark = pytest.mark.oldest
 
-SINGLE, UNEQUAL = Job(2, adapter="tensorflow"), Job(3, "node", 2, "tensorflow")
-ON_TORCH = [] if KERAS_2 else [Job(3, "node", 2, "keras-torch")]
+SINGLE, UNEQUAL = Job(2, adapter="tensorflow"), Job(3, "auto", 2, "tensorflow")
+ON_TORCH = [] if KERAS_2 else [Job(3, "auto", 2, "keras-torch")]
 TO_AND_FRO = {0: "host", 1: "host", 3: "allreduce", 5: "host"}
 ROWS, WIDTH, RATE = 4, 192, 5.0
 
@@ -97,11 +95,6 @@ class HostRounds:
 
     def __exit__(self, *_):
         self._patch.stop()
-
-
-def spans_all_ranks():
-    (span,) = session.current().host_spans.values()
-    return span._spanned() == hvd.size()
 
 
 @on_ranks([SINGLE, UNEQUAL, Job(3, "world", 2, "tensorflow"), *ON_TORCH])
@@ -185,13 +178,12 @@ def test_it_changes_to_fp16_and_to_gossip_and_ends_with_one_model(me: Rank) -> N
         run = Run(me)
         with HostRounds(lambda: run.gossip._model.engine) as host:
             assert 1e-6 < run.train(3).error < 1e-3
-            assert not spans_all_ranks()
             run.train(5)
     assert host.numbers == [1, 2, 6, 7]
     assert run.is_equal_everywhere
 
 
-@on_ranks([UNEQUAL, *ON_TORCH])
+@on_ranks([UNEQUAL, Job(3, "auto", 3, "tensorflow"), *ON_TORCH])
 def test_ranks_that_have_joined_count_as_zeros(me: Rank) -> None:
     steps = [6, 2, 4]
     with scripted({1: "host"}):
@@ -202,14 +194,13 @@ def test_ranks_that_have_joined_count_as_zeros(me: Rank) -> None:
     run.control, run.steps = start, 0
     for step in range(max(steps)):
         run.step_control([rank for rank, count in enumerate(steps) if step < count])
-    assert spans_all_ranks()
     assert run.error < 1e-6
 
 
 @on_ranks([UNEQUAL])
-def test_two_tapes_in_one_graph_have_different_spans(me: Rank) -> None:
+def test_two_tapes_in_one_graph_change_in_different_rounds(me: Rank) -> None:
     tf, tensorflow_hvd = import_module("tensorflow"), import_module("gossip_hvd.tensorflow")
-    variables, spans = [tf.Variable(tf.zeros(3)) for _ in range(2)], []
+    variables = [tf.Variable(tf.zeros(3)) for _ in range(2)]
 
     @tf.function
     def step(both):
@@ -223,64 +214,52 @@ def test_two_tapes_in_one_graph_have_different_spans(me: Rank) -> None:
     with scripted({1: "host", 4: "allreduce"}):
         for number in range(8):
             step(number >= 2)
-            spans.append(spans_all_ranks())
-    assert spans == [True] * 5 + [False] * 3
     np.testing.assert_allclose([one.numpy() for one in variables], [[8] * 3, [6] * 3], rtol=1e-6)
 
 
 @on_ranks([UNEQUAL])
-def test_the_graph_of_a_named_method_keeps_horovod_inside_the_node(me: Rank) -> None:
+def test_the_graph_of_a_named_method_trains_beside_it(me: Rank) -> None:
     named = Run(me, method="allreduce").train(1)
     with scripted({1: "host"}):
-        run = Run(me).train(MOST_REFUSALS + 1)
-    assert run.gossip._model.host.library() is None
+        run = Run(me).train(3)
+    assert run.gossip._model.uses_host
     assert max(run.error, named.train(1).error) < 1e-6
-    del named
-    with scripted({1: "host"}):
-        assert Run(me).train(2).error < 1e-6
-    assert spans_all_ranks()
 
 
-@on_ranks([Job(3, adapter="tensorflow", sites="0;1,2")])
-def test_a_graph_of_the_script_that_names_the_node_keeps_its_meaning(me: Rank) -> None:
-    tf, tensorflow_hvd = import_module("tensorflow"), import_module("gossip_hvd.tensorflow")
-    node, ranks = hvd.node_process_set(), me.nodes[me.node]
-
-    @tf.function
-    def in_node(value):
-        last = tensorflow_hvd.broadcast(value, ranks[-1], process_set=node)
-        return tensorflow_hvd.allreduce(value, op=hvd.Sum, process_set=node), last
-
-    with scripted({1: "host", 3: "allreduce"}):
-        run = Run(me)
-        for steps in (2, 3):
-            run.train(steps)
-            assert spans_all_ranks()
-            assert node is None or [*in_node(tf.constant(me.rank))] == [sum(ranks), ranks[-1]]
-    assert run.error < 1e-6
-
-
-@on_ranks([Job(3, adapter="tensorflow", sites="0;1,2")])
-def test_direct_calls_see_the_node_while_horovod_spans_all_ranks(me: Rank) -> None:
+@on_ranks([UNEQUAL])
+def test_horovods_own_calls_see_all_ranks_whatever_the_job_has_chosen(me: Rank) -> None:
     tf, horovod = import_module("tensorflow"), import_module("horovod.tensorflow")
-    node, ranks = hvd.node_process_set(), me.nodes[me.node]
 
     def direct(own):
-        with tf.GradientTape() as tape:
-            tape.watch(own)
-            last = horovod.broadcast(own, len(ranks) - 1)
-        numbers = horovod.rank(), horovod.rank_op(), horovod.size_op()
-        return [last, tape.gradient(last, own), horovod.allreduce(own), *numbers]
+        return [horovod.broadcast(own, 2), horovod.allreduce(own), horovod.size_op()]
 
-    place = ranks.index(me.rank)
-    expected = [ranks[-1], me.rank == ranks[-1], np.mean(ranks), place, place, len(ranks)]
     with scripted({1: "host", 3: "allreduce"}):
-        run, in_graph = Run(me).train(2), tf.function(direct)
-        assert spans_all_ranks()
-        assert direct(tf.constant(float(me.rank))) == expected
-        if node is not None:
-            assert horovod.broadcast_object(me.rank, node.ranks[0], process_set=node) == ranks[0]
+        run, in_graph = Run(me), tf.function(direct)
         for _ in range(2):
-            assert in_graph(tf.constant(float(me.rank))) == expected
             run.train(2)
+            for call in (direct, in_graph):
+                assert call(tf.constant(float(me.rank))) == [2, 1, 3]
     assert run.error < 1e-6
+
+
+@on_ranks([SINGLE])
+def test_the_optimizer_gets_only_the_rows_that_horovod_has_gathered(me: Rank) -> None:
+    import tensorflow as tf
+
+    import gossip_hvd.tensorflow as tensorflow_hvd
+
+    table = tf.Variable(tf.zeros([50, 2]))
+
+    @tf.function
+    def gradient(rows):
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_sum(tf.gather(table, rows))
+        return tensorflow_hvd.DistributedGradientTape(tape, method="auto").gradient(loss, [table])
+
+    expected = np.zeros((50, 2))
+    expected[:2] = 0.5
+    with scripted({0: "host", 2: "allreduce"}):
+        for rows in (2, 2, 50):
+            (mean,) = gradient(tf.constant([me.rank]))
+            assert len(mean.indices) == rows
+            np.testing.assert_array_equal(tf.convert_to_tensor(mean), expected)

@@ -49,7 +49,7 @@ def taped(me, *, traced, broadcasts, steps=3, rate=0.01, shape=(5, 4), **options
 
 
 @pytest.mark.release
-@on_ranks([Job(2, adapter="tensorflow"), Job(3, "node", 2, "tensorflow")])
+@on_ranks([Job(2, adapter="tensorflow"), Job(3, "auto", 2, "tensorflow")])
 def test_a_broadcast_after_a_tapes_first_step_starts_from_the_roots_weights(me: Rank) -> None:
     for traced, options in (
         (False, {"method": "crossover"}),
@@ -82,7 +82,7 @@ def test_a_tape_without_a_broadcast_is_named(me: Rank) -> None:
             taped(me, traced=traced, broadcasts=False, method="allreduce")
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_a_model_that_its_first_batch_builds_starts_from_the_roots_weights(me: Rank) -> None:
     class Lazy(keras.Model):
@@ -110,7 +110,7 @@ def test_a_model_that_its_first_batch_builds_starts_from_the_roots_weights(me: R
         fitted()
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_the_checks_of_a_float32_model_need_no_float64_on_its_device(me: Rank) -> None:
     """Keras on PyTorch chooses an Apple GPU by itself, and that has no float64."""

@@ -11,6 +11,7 @@ from keras_models import BOTH, LAYERS, assert_nodes_agree, backend, lines, on, v
 from launch import launch
 from rank import Rank
 from ranks import Job, on_ranks
+from warned import warned
 
 import gossip_hvd.keras as hvd
 
@@ -41,8 +42,8 @@ def dense():
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
-@on_ranks(on(BOTH, [Job(3, "node", 2)]))
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
+@on_ranks(on(BOTH, [Job(3, "auto", 2)]))
 def test_every_batch_counts_once(me: Rank) -> None:
     with lines() as said:
         joined(me, dense())
@@ -70,26 +71,66 @@ def test_join_in_a_graph_waits_in_every_run(me: Rank) -> None:
         assert join() == last
 
 
+def train_by_tape(me: Rank, *, in_graph: bool, **options):
+    """Return a weight after rank 1 has had more steps; each has the gradient 1 and a metric."""
+    import tensorflow as tf
+
+    import gossip_hvd.tensorflow as tensorflow_hvd
+
+    weight = tf.Variable(tf.zeros(3))
+
+    def step():
+        with tf.GradientTape() as tape:
+            loss = tf.reduce_sum(weight)
+        (gradient,) = tensorflow_hvd.DistributedGradientTape(tape, **options).gradient(
+            loss, [weight]
+        )
+        weight.assign_sub(RATE * gradient)
+        return tensorflow_hvd.allreduce(tf.ones(1), op=hvd.Sum)
+
+    step = tf.function(step) if in_graph else step
+    ranks = [int(step()[0]) for _ in range(LONG if me.rank == 1 else SHORT)]
+    assert hvd.join() == 1
+    assert ranks == ([me.size] * SHORT + [1] * LONG)[: len(ranks)]
+    return weight
+
+
+@on_ranks(on(BOTH[:1], [Job(2), Job(2, "node"), Job(2, "auto", 2), Job(3, "auto", 2)]))
+def test_with_a_tape_all_ranks_end_with_the_weights_of_horovods_last_rank(me: Rank) -> None:
+    steps = LONG + SHORT * (me.size - 1)
+    for in_graph, method in ((True, "auto"), (False, "auto")):
+        with warned(me):
+            weight = train_by_tape(me, in_graph=in_graph, method=method)
+        np.testing.assert_allclose(weight.numpy(), -RATE * steps / me.size, rtol=1e-6)
+
+
+@on_ranks(on(BOTH[:1], [Job(2)]))
+def test_a_rank_that_has_joined_keeps_gossiping_for_a_tape(me: Rank) -> None:
+    weight = train_by_tape(me, in_graph=True, method="crossover")
+    hvd.average_variables([weight])
+    np.testing.assert_allclose(weight.numpy(), -RATE * (LONG + SHORT) / 2, rtol=1e-6)
+
+
 @pytest.mark.extended
 @pytest.mark.slow
-def test_steps_of_a_tape_are_refused_at_once() -> None:
+def test_gossip_of_a_tape_in_a_node_of_several_ranks_is_refused_at_once() -> None:
     program = """
 import tensorflow as tf
 import gossip_hvd.tensorflow as hvd
-hvd.init(node_size=1)
+hvd.init(node_size=2)
 weight = tf.Variable(1.0)
 for steps in (2, 1 + hvd.rank()):
     for _ in range(steps):
         with tf.GradientTape() as tape:
             loss = weight**2
-        hvd.DistributedGradientTape(tape).gradient(loss, [weight])
+        hvd.DistributedGradientTape(tape, method="crossover").gradient(loss, [weight])
     hvd.join()
     print("joined", flush=True)
 """
-    outcome = launch(program, 2, limit=100.0)
+    outcome = launch(program, 3, limit=100.0)
     assert outcome.code, outcome.text
-    assert outcome.out.count("joined") == 2, outcome.text
-    assert "Wrap the optimizer in hvd.DistributedOptimizer" in outcome.err, outcome.text
+    assert outcome.out.count("joined") == 3, outcome.text
+    assert "wrap the optimizer in hvd.DistributedOptimizer" in outcome.err, outcome.text
 
 
 @pytest.mark.release

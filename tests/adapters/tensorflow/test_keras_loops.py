@@ -36,7 +36,7 @@ from gossip_hvd.tensorflow.keras.names import name_of
 pytestmark = pytest.mark.slow
 
 TWO_NODES = on(BOTH, [Job(2)])
-ONE_NODE = on(BOTH, [Job(2, "node", 2)])
+ONE_NODE = on(BOTH, [Job(2, "auto", 2)])
 BOTH_KINDS = [*TWO_NODES, *ONE_NODE]
 
 
@@ -90,7 +90,7 @@ def apply_apart(me: Rank, optimizer, every, *, filtered: bool) -> None:
     optimizer.apply_gradients(pairs)
 
 
-@pytest.mark.extended(except_rows="2x1-node")
+@pytest.mark.extended(except_rows="2x1-auto")
 @on_ranks(BOTH_KINDS)
 def test_gradients_are_matched_by_variable_if_ranks_use_different_layers(me: Rank) -> None:
     for method in ("crossover", "allreduce"):
@@ -149,7 +149,7 @@ def test_another_order_of_variables_is_refused_on_all_ranks(me: Rank) -> None:
         hvd.broadcast_variables(layers.variables, 0)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_keras_counters_may_differ_between_ranks(me: Rank) -> None:
     reset_framework(me.job.adapter)
@@ -166,7 +166,7 @@ def test_keras_counters_may_differ_between_ranks(me: Rank) -> None:
 # Unmerged replicas -------------------------------------------------------------------------------
 
 
-@pytest.mark.release(except_rows="2x1-node-keras-torch")
+@pytest.mark.release(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_one_line_if_unmerged_replicas_are_used(me: Rank) -> None:
     x, y = data(me.rank)
@@ -196,7 +196,7 @@ def test_one_line_if_unmerged_replicas_are_used(me: Rank) -> None:
     me.settle()
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_one_line_if_a_program_ends_with_unmerged_replicas(me: Rank) -> None:
     model = trained(me, sgd())
@@ -207,7 +207,7 @@ def test_one_line_if_a_program_ends_with_unmerged_replicas(me: Rank) -> None:
     assert model.built
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_replicas_that_train_after_a_validation_count_as_unmerged(me: Rank) -> None:
     callback = hvd.callbacks.GossipCallback(merge=1, restore=True)
@@ -231,7 +231,7 @@ def test_replicas_that_train_after_a_validation_count_as_unmerged(me: Rank) -> N
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="2x1-node-keras-torch")
+@pytest.mark.release(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_rank_0_loads_its_file_and_the_others_receive_its_state(me: Rank) -> None:
     """Horovod's way to resume, with both file formats: all ranks get the optimizer of rank 0."""
@@ -265,7 +265,7 @@ def test_rank_0_loads_its_file_and_the_others_receive_its_state(me: Rank) -> Non
             me.settle()
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_elastic_states_work_with_a_fixed_number_of_ranks(me: Rank) -> None:
     keras.utils.set_random_seed(me.rank)
@@ -353,7 +353,7 @@ class OwnStep(keras.Model):
         return {"loss": self.tracker.result()}
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_custom_training_step(me: Rank) -> None:
     model = trained(me, sgd(), OwnStep(), epochs=2)
@@ -363,7 +363,7 @@ def test_a_custom_training_step(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="2x1-node-keras-torch")
+@pytest.mark.release(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_moving_averages_differ_between_replicas_until_they_are_merged(me: Rank) -> None:
     for frequency in (None, 3):
@@ -381,7 +381,7 @@ def test_moving_averages_differ_between_replicas_until_they_are_merged(me: Rank)
     assert_one_model(me, model)
 
 
-@pytest.mark.release(except_rows="2x1-node-keras-torch")
+@pytest.mark.release(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_repeated_calls_of_fit_and_compile_and_changes_of_trainable(me: Rank) -> None:
     model = trained(me, sgd())
@@ -400,7 +400,7 @@ def test_repeated_calls_of_fit_and_compile_and_changes_of_trainable(me: Rank) ->
     assert_one_model(me, model)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @pytest.mark.keras3
 @on_ranks(TWO_NODES)
 def test_a_layer_that_is_frozen_without_compile_does_not_change(me: Rank) -> None:
@@ -417,7 +417,7 @@ def test_a_layer_that_is_frozen_without_compile_does_not_change(me: Rank) -> Non
     assert_one_model(me, model)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_several_models_and_clones(me: Rank) -> None:
     first, second = small(), network()
@@ -433,7 +433,7 @@ def test_several_models_and_clones(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="2x1-node-keras-torch")
+@pytest.mark.release(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_all_settings_of_the_optimizer_one_after_the_other(me: Rank) -> None:
     """Accumulation, loss scaling, a schedule, and a callback that lowers the learning rate."""
@@ -454,7 +454,7 @@ def test_all_settings_of_the_optimizer_one_after_the_other(me: Rank) -> None:
         assert_nodes_agree(me, model)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_fit_without_our_callbacks_does_not_use_xla(me: Rank) -> None:
     if backend() == "tensorflow":

@@ -79,7 +79,7 @@ def test_metrics_of_every_shape_are_averaged(me: Rank) -> None:
     assert ["does not average 'uneven'" in line for line in said] == [True] * (rank == 0)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_an_observed_fit_may_log_a_value_for_each_class(me: Rank) -> None:
     class Classes(keras.callbacks.Callback):
@@ -93,7 +93,7 @@ def test_an_observed_fit_may_log_a_value_for_each_class(me: Rank) -> None:
     assert observation.values()["gossip/val_loss"] == 0.25
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_the_scored_model_is_kept_while_replicas_go_on(me: Rank) -> None:
     with shared(me) as folder, lines() as said:
@@ -110,7 +110,7 @@ def test_the_scored_model_is_kept_while_replicas_go_on(me: Rank) -> None:
     assert not said
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_resume_keeps_best_values_and_patience(me: Rank) -> None:
     with shared(me) as folder:
@@ -128,7 +128,7 @@ def test_a_resume_keeps_best_values_and_patience(me: Rank) -> None:
         assert [weight_in(ours), weight_in(theirs), model.get_weights()[0].item()] == [0.75] * 3
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES, bare=True)
 def test_other_nodes_go_on_with_the_patience_too(me: Rank) -> None:
     with shared(me) as folder:
@@ -141,7 +141,7 @@ def test_other_nodes_go_on_with_the_patience_too(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="2x1-node-keras-torch")
+@pytest.mark.release(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_the_best_file_knows_its_score_without_a_checkpoint(me: Rank) -> None:
     def best():

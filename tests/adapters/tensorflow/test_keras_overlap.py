@@ -33,7 +33,7 @@ import gossip_hvd.keras as hvd
 from gossip_hvd.adapter.checks.overlap import SURPLUS
 from gossip_hvd.tensorflow.keras.nesting import variables_of
 
-SIBLINGS = Job(3, "node", 2)
+SIBLINGS = Job(3, "auto", 2)
 PAIR = Job(2)
 WIDTH, STEPS = 184, 6
 """A square kernel of this width fills a bucket."""

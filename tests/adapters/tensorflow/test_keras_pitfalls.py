@@ -29,11 +29,11 @@ import gossip_hvd.keras as hvd
 from gossip_hvd.errors import ConfigError
 
 TWO_NODES = on(BOTH, [Job(2)])
-ONE_NODE = on(BOTH, [Job(2, "node", 2)])
+ONE_NODE = on(BOTH, [Job(2, "auto", 2)])
 TENSOR = keras.ops.convert_to_tensor
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_optimizers_in_turn_exchange_their_common_variables_once(me: Rank) -> None:
     """Several tasks with an optimizer each train the same trunk."""
@@ -84,7 +84,7 @@ def test_methods_continue_from_variables_that_were_broadcast(me: Rank) -> None:
         assert float(variable.numpy()) == pytest.approx(101.0), method
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_weights_set_during_training_stay(me: Rank) -> None:
     model = trained(me, sgd(timing="awc"), small())
@@ -104,7 +104,7 @@ def test_warm_up_ends_at_the_full_rate_if_batches_run_together(me: Rank) -> None
     assert float(model.optimizer.learning_rate) == pytest.approx(0.1)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @pytest.mark.keras3
 @on_ranks(TWO_NODES)
 def test_callbacks_that_undo_each_others_weights_are_refused(me: Rank) -> None:
@@ -118,7 +118,7 @@ def test_callbacks_that_undo_each_others_weights_are_refused(me: Rank) -> None:
     model.fit(x, y, verbose=0, validation_data=(x, y), callbacks=[swap, merge])
 
 
-@pytest.mark.extended(except_rows="2x2-node-keras-torch")
+@pytest.mark.extended(except_rows="2x2-auto-keras-torch")
 @on_ranks(ONE_NODE)
 def test_broadcasts_leave_random_generators_and_renew_constants(me: Rank) -> None:
     keras.utils.set_random_seed(me.rank)
@@ -146,7 +146,7 @@ def test_broadcasts_leave_random_generators_and_renew_constants(me: Rank) -> Non
     assert masks[0] != masks[1]
 
 
-@pytest.mark.extended(except_rows="2x2-node-keras-torch")
+@pytest.mark.extended(except_rows="2x2-auto-keras-torch")
 @on_ranks(ONE_NODE)
 def test_an_optimizer_wrapped_after_a_fit_trains_with_the_other_ranks(me: Rank) -> None:
     model = compiled(keras.optimizers.SGD(0.1), small())
@@ -160,7 +160,7 @@ def test_an_optimizer_wrapped_after_a_fit_trains_with_the_other_ranks(me: Rank) 
 
 
 @pytest.mark.extended
-@on_ranks(on(BOTH[:1], [Job(2, "node", 2)]))
+@on_ranks(on(BOTH[:1], [Job(2, "auto", 2)]))
 def test_a_later_graph_leaves_variables_without_gradient_as_they_are(me: Rank) -> None:
     import tensorflow as tf
 
@@ -200,7 +200,7 @@ def test_tapes_for_the_same_variables_have_the_same_arguments(me: Rank) -> None:
             tape.gradient(loss, variable)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_checkpoints_name_what_they_cannot_continue(me: Rank) -> None:
     folder = Path(f"/tmp/gossip_hvd_keras_tests/pitfalls-{me.job}")

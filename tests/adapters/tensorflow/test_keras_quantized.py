@@ -65,7 +65,7 @@ def linear(me: Rank, **options):
     return model, train
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_every_load_counts_however_soon_it_follows_another(me: Rank) -> None:
     model, train = linear(me)
@@ -85,7 +85,7 @@ def test_every_load_counts_however_soon_it_follows_another(me: Rank) -> None:
         assert np.abs(model.weights[0].numpy() - good[0]).max() < 0.01, (part.name, steps)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_clipping_by_set_weights_in_every_step_is_no_load(me: Rank) -> None:
     model, train = linear(me)

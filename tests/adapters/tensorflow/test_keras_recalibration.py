@@ -31,8 +31,8 @@ def batches(rank: int, count: int) -> list[np.ndarray]:
     return [(rank + random.normal(size=(6, 5))).astype(np.float32) for _ in range(count)]
 
 
-@pytest.mark.extended(except_rows="3x2-node")
-@on_ranks(on(BOTH, [Job(1), Job(3), Job(3, "node", 2)]))
+@pytest.mark.extended(except_rows="3x2-auto")
+@on_ranks(on(BOTH, [Job(1), Job(3), Job(3, "auto", 2)]))
 def test_batch_norm_is_measured_over_the_batches_of_all_ranks(me: Rank) -> None:
     model = network()
     counts = [(rank + 1) % 3 for rank in range(me.size)]  # with 3 ranks, one has no data

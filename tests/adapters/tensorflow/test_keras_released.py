@@ -36,7 +36,7 @@ def check_next_epochs(me: Rank, releases) -> None:
                 assert max(me.gather(error)) < 1e-6, (release, case.name, error)
 
 
-@on_ranks([Job(2, "node", 2, "tensorflow")])
+@on_ranks([Job(2, "auto", 2, "tensorflow")])
 def test_one_node_goes_on_from_the_mean_of_two(me: Rank) -> None:
     model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(2)])
     model.compile(hvd.DistributedOptimizer(keras.optimizers.Adam()), "mse")

@@ -35,7 +35,7 @@ def test_a_callback_that_averages_after_every_batch_is_named(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@on_ranks(TENSORFLOW)
+@on_ranks([Job(2, "node", adapter="tensorflow")])
 def test_a_tape_in_a_graph_is_told_the_line_from_before_autograph(me: Rank) -> None:
     import tensorflow as tf
 

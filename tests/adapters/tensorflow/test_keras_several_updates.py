@@ -13,7 +13,7 @@ from warned import warned
 
 import gossip_hvd.keras as hvd
 
-TWO_NODES, UNEVEN = on(["tensorflow"], [Job(2), Job(3, "node", 2)])
+TWO_NODES, UNEVEN = on(["tensorflow"], [Job(2), Job(3, "auto", 2)])
 POINTS = np.ones((24, 5), "float32")
 
 

@@ -29,9 +29,9 @@ class Seeing(RingShuffledDataset):
 seen: dict[int, list[int]] = {}
 
 
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @pytest.mark.keras3
-@on_ranks(traced_on(Job(3, "node", 2), [Job(1), Job(3), Job(3, "node", 2)]))
+@on_ranks(traced_on(Job(3, "auto", 2), [Job(1), Job(3), Job(3, "auto", 2)]))
 def test_fit_sees_every_sample_in_p_epochs(me: Rank) -> None:
     seen.clear()
     numbers = np.arange(SAMPLES, dtype=np.float32)[:, None] + SAMPLES * me.rank

@@ -19,7 +19,7 @@ SLOPES = (1.0, -5.0, 3.0)
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x1-node-keras-torch")
+@pytest.mark.release(except_rows="3x1-auto-keras-torch")
 @on_ranks(SITES)
 def test_every_rank_counts_equally_in_steps_and_merges(me: Rank) -> None:
     """Each step of Adam is −1 in the site of two ranks, and +1 in the other."""

@@ -19,7 +19,7 @@ from gossip_hvd.simulate import VectorSimulation
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x1-node-keras-torch")
+@pytest.mark.release(except_rows="3x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2), Job(3)]))
 def test_fit_learns_one_shared_model(me: Rank) -> None:
     keras.utils.set_random_seed(1)
@@ -36,7 +36,7 @@ def test_fit_learns_one_shared_model(me: Rank) -> None:
     assert optimizer.gossip.state_dict()["state"]["ratio"] == 20
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_fit_has_the_lead_of_the_simulation_also_with_merges(me: Rank) -> None:
     """The loss is linear in the weights, so the gradients are the inputs."""

@@ -18,7 +18,7 @@ import gossip_hvd.tensorflow as adapter
 from gossip_hvd.tensorflow.keras import steps, unaveraged
 from gossip_hvd.tensorflow.keras.nesting import variables_of
 
-TWO, THREE = (on(["tensorflow"], [job]) for job in (Job(2), Job(3, "node", 2)))
+TWO, THREE = (on(["tensorflow"], [job]) for job in (Job(2), Job(3, "auto", 2)))
 
 
 @pytest.mark.keras2

@@ -22,7 +22,7 @@ def agree_on(reduction):
 
 @pytest.mark.extended
 @pytest.mark.slow
-@on_ranks([Job(2, adapter="tensorflow"), Job(2, "node", 2, "tensorflow")], bare=True)
+@on_ranks([Job(2, adapter="tensorflow"), Job(2, "auto", 2, "tensorflow")], bare=True)
 def test_a_custom_loop_stops_when_its_iteration_is_complete(me: Rank) -> None:
     import tensorflow as tf
 
@@ -65,7 +65,7 @@ def test_a_custom_loop_stops_when_its_iteration_is_complete(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="2x1-node-keras-torch")
+@pytest.mark.release(except_rows="2x1-auto-keras-torch")
 @pytest.mark.slow
 @on_ranks([Job(2, adapter="tensorflow"), Job(2, adapter="keras-torch")], bare=True)
 def test_fit_resumes_inside_an_epoch_to_the_bit(me: Rank) -> None:

@@ -41,7 +41,7 @@ from gossip_hvd.tensorflow.keras.names import blocks_of
 pytestmark = pytest.mark.slow
 
 TWO_NODES = on(BOTH, [Job(2)])
-ONE_NODE = on(BOTH, [Job(2, "node", 2)])
+ONE_NODE = on(BOTH, [Job(2, "auto", 2)])
 TENSOR = keras.ops.convert_to_tensor
 SGD = keras.optimizers.SGD
 
@@ -127,7 +127,7 @@ def eager(optimizer):
     return compiled(optimizer, small(), run_eagerly=True)
 
 
-@pytest.mark.extended(except_rows="2x1-node")
+@pytest.mark.extended(except_rows="2x1-auto")
 @pytest.mark.keras3
 @on_ranks([*ONE_NODE, *TWO_NODES])
 def test_wrapping_optimizers_get_averaged_gradients(me: Rank) -> None:
@@ -158,7 +158,7 @@ def test_accumulation_costs_one_round_or_says_so(me: Rank) -> None:
     assert sum("costs 3 averages and rounds" in line for line in said) == (me.rank == 0)
 
 
-@pytest.mark.extended(except_rows="2x2-node-keras-torch")
+@pytest.mark.extended(except_rows="2x2-auto-keras-torch")
 @on_ranks(ONE_NODE)
 def test_copies_train_as_their_original(me: Rank) -> None:
     optimizer = sgd(op=hvd.Sum)
@@ -181,7 +181,7 @@ def test_copies_train_as_their_original(me: Rank) -> None:
             assert not differ(me.gather(values(made)))
 
 
-@pytest.mark.extended(except_rows="2x2-node-keras-torch")
+@pytest.mark.extended(except_rows="2x2-auto-keras-torch")
 @on_ranks(ONE_NODE)
 def test_an_ordinary_optimizer_is_named_once(me: Rank) -> None:
     model = eager(optimizer := sgd())
@@ -227,7 +227,7 @@ def test_optimizers_that_overwrite_mixed_weights_are_refused(me: Rank) -> None:
         assert moved(me, optimizer, 3) == pytest.approx(0.6)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_copies_that_follow_the_weights_let_nodes_agree(me: Rank) -> None:
     plain = [Lookahead(0.1), SGD(use_ema=True, ema_momentum=0.5, ema_overwrite_frequency=3)]
@@ -241,7 +241,7 @@ def test_copies_that_follow_the_weights_let_nodes_agree(me: Rank) -> None:
         assert float(weight.numpy()) == pytest.approx(0.5, abs=0.05), one
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_schedule_free_copy_is_mixed_or_refused(me: Rank) -> None:
     optimizer = hvd.DistributedOptimizer(ScheduleFree(0.1), method="gossip")
@@ -260,7 +260,7 @@ def test_a_schedule_free_copy_is_mixed_or_refused(me: Rank) -> None:
         assert model.optimizer.gossip._training.trains_only(model.weights)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_checkpoint_goes_on_with_or_without_mixed_copies(me: Rank) -> None:
     with tempfile.TemporaryDirectory() as own:
@@ -281,7 +281,7 @@ def test_a_checkpoint_goes_on_with_or_without_mixed_copies(me: Rank) -> None:
         me.settle()
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_state_without_mixed_copies_is_loaded_by_hand(me: Rank) -> None:
     old = eager(hvd.DistributedOptimizer(ScheduleFree(0.1), timing="awc"))
@@ -350,7 +350,7 @@ class WithAssets(LAYERS.Identity):
         Path(folder, "table").write_bytes(gzip.compress(b"equal", mtime=hvd.rank()))
 
 
-@pytest.mark.extended(except_rows="2x2-node-keras-torch")
+@pytest.mark.extended(except_rows="2x2-auto-keras-torch")
 @on_ranks(ONE_NODE)
 def test_tables_that_differ_between_ranks_are_refused(me: Rank) -> None:
     def fit(layer) -> None:
@@ -393,7 +393,7 @@ def test_a_broadcast_of_variables_reaches_the_constants_of_a_layer(me: Rank) -> 
     assert float(layer(np.array([[7.0]]))[0, 0]) == pytest.approx(2)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_broadcast_is_repeated_unless_training_goes_on(me: Rank) -> None:
     apart, warned = [], []
@@ -412,7 +412,7 @@ def test_a_broadcast_is_repeated_unless_training_goes_on(me: Rank) -> None:
     assert warned == [False, False, me.rank == 0, False, False]
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_new_broadcast_says_that_it_discards_replicas(me: Rank) -> None:
     def warns() -> bool:
@@ -430,7 +430,7 @@ def test_a_new_broadcast_says_that_it_discards_replicas(me: Rank) -> None:
     assert not warns()
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_train_function_of_the_user_is_kept(me: Rank) -> None:
     model, calls = eager(sgd()), []
@@ -454,7 +454,7 @@ def test_a_train_function_of_the_user_is_kept(me: Rank) -> None:
     assert model.train_function is own
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_a_model_of_an_ended_job_takes_part_only_if_it_trains_again(me: Rank) -> None:
     model = compiled(sgd(timing="awc"), small())
@@ -491,7 +491,7 @@ def test_another_keras_json_is_named(me: Rank) -> None:
         keras.config.set_image_data_format("channels_last")
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @pytest.mark.keras3
 @on_ranks(TWO_NODES)
 def test_a_checkpoint_goes_on_in_todays_segments_with_the_inner_optimizer(me: Rank) -> None:

@@ -39,12 +39,12 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS
 from gossip_hvd.tensorflow.keras.versions import ops
 
-EVERYWHERE = on(BOTH, [*ALONE, Job(2), Job(2, "node", 2), *UNEVEN[:2], Job(3)])
+EVERYWHERE = on(BOTH, [*ALONE, Job(2), Job(2, "auto", 2), *UNEVEN[:2], Job(3)])
 PAIRS = on(BOTH, FEW_RANKS)
 ONE_SCOPE = on(BOTH, FEW_RANKS[:1])
 EQUAL = on(BOTH, EQUAL_NODES)
 TWO_BY_TWO = on(BOTH, EQUAL_NODES[:1])
-IN_A_NODE = traced_on(Job(2, "node", 2), FEW_RANKS[:1])
+IN_A_NODE = traced_on(Job(2, "auto", 2), FEW_RANKS[:1])
 
 NOT_WITH_EVERY_OPTIMIZER = {"decentlam", "quasi_global", "schedule"}
 """Methods that need other methods, or SGD's momentum, which Keras stores in another form."""
@@ -78,8 +78,8 @@ def test_ranks_of_a_node_hold_the_same_bits_after_fit(me: Rank) -> None:
     assert len({v.tobytes() for v in me.gather(values(model))}) == 1
 
 
-@pytest.mark.extended(except_rows="2x2-node-keras-torch")
-@on_ranks(on(BOTH, [Job(2, "node", 2)]))
+@pytest.mark.extended(except_rows="2x2-auto-keras-torch")
+@on_ranks(on(BOTH, [Job(2, "auto", 2)]))
 def test_without_reduction_the_same_check_fails(me: Rank) -> None:
     """Horovod does this under Keras 3, without an error: each rank trains separately."""
     model = trained(me, keras.optimizers.Adam(0.05))
@@ -135,7 +135,7 @@ def check_by_hand(me: Rank, method: str) -> None:
     np.testing.assert_allclose(values(model), expected[me.node], atol=2e-6)
 
 
-@pytest.mark.release(except_rows="4x2-node-keras-torch")
+@pytest.mark.release(except_rows="4x2-auto-keras-torch")
 @on_ranks(EQUAL)
 def test_crossover_of_two_nodes_equals_numpy(me: Rank) -> None:
     check_by_hand(me, "crossover")
@@ -147,8 +147,8 @@ def test_gossip_of_two_nodes_equals_numpy(me: Rank) -> None:
     check_by_hand(me, "gossip")
 
 
-@pytest.mark.extended(except_rows="4x2-node-keras-torch")
-@pytest.mark.release(except_rows="4x2-node")
+@pytest.mark.extended(except_rows="4x2-auto-keras-torch")
+@pytest.mark.release(except_rows="4x2-auto")
 @on_ranks(EQUAL)
 def test_allreduce_equals_numpy(me: Rank) -> None:
     check_by_hand(me, "allreduce")
@@ -169,7 +169,7 @@ def check_optimizers(me: Rank, names: list[str]) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_stock_optimizers_first_part(me: Rank) -> None:
     assert len(OPTIMIZERS) >= 11
@@ -177,20 +177,20 @@ def test_stock_optimizers_first_part(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_stock_optimizers_second_part(me: Rank) -> None:
     check_optimizers(me, OPTIMIZERS[1::3])
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_stock_optimizers_third_part(me: Rank) -> None:
     check_optimizers(me, OPTIMIZERS[2::3])
 
 
-@pytest.mark.extended(except_rows="3x2-node-keras-torch")
+@pytest.mark.extended(except_rows="3x2-auto-keras-torch")
 @pytest.mark.keras3
 @on_ranks(ONE_SCOPE)
 def test_an_optimizer_of_several(me: Rank) -> None:
@@ -201,7 +201,7 @@ def test_an_optimizer_of_several(me: Rank) -> None:
     assert model.optimizer.gossip.round == 4
 
 
-@pytest.mark.extended(except_rows="3x1-node-keras-torch")
+@pytest.mark.extended(except_rows="3x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(3)]))
 def test_three_nodes_mix_without_losing_their_mean(me: Rank) -> None:
     """The mean of all weights is the same as without an exchange, up to rounding."""
@@ -253,8 +253,8 @@ def by_the_whole_node(me: Rank, optimizer):
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="4x2-node-keras-torch")
-@on_ranks(traced_on(Job(2, "node", 2), EQUAL_NODES[:1]))
+@pytest.mark.release(except_rows="4x2-auto-keras-torch")
+@on_ranks(traced_on(Job(2, "auto", 2), EQUAL_NODES[:1]))
 def test_horovods_arguments_of_the_average_have_an_effect(me: Rank) -> None:
     def run(rate: float = 0.1, **arguments) -> np.ndarray:
         plain = keras.optimizers.SGD(rate)
@@ -284,7 +284,7 @@ def test_a_sum_counts_every_rank_once(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_the_accurate_recipe_overlaps_and_stays_near_all_reduce(me: Rank) -> None:
     def run(**options) -> tuple[np.ndarray, np.ndarray, dict]:
@@ -304,7 +304,7 @@ def test_the_accurate_recipe_overlaps_and_stays_near_all_reduce(me: Rank) -> Non
         np.testing.assert_array_equal(theirs, found)
 
 
-@pytest.mark.extended(except_rows="3x2-node-keras-torch")
+@pytest.mark.extended(except_rows="3x2-auto-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_gradients_are_averaged_before_they_are_clipped(me: Rank) -> None:
     clip = 0.05
@@ -319,7 +319,7 @@ def test_gradients_are_averaged_before_they_are_clipped(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @pytest.mark.keras3
 @on_ranks(ONE_SCOPE)
 def test_accumulated_gradients_are_reduced_once(me: Rank) -> None:
@@ -342,7 +342,7 @@ def test_accumulated_gradients_are_reduced_once(me: Rank) -> None:
     np.testing.assert_allclose(values(added), values(model), atol=1e-6)
 
 
-@pytest.mark.extended(except_rows="3x2-node-keras-torch")
+@pytest.mark.extended(except_rows="3x2-auto-keras-torch")
 @on_ranks(IN_A_NODE)
 def test_passes_are_added_inside_loss_scaling_too(me: Rank) -> None:
     """The scale of the loss is a power of two, so it causes no rounding."""
@@ -362,7 +362,7 @@ def test_passes_are_added_inside_loss_scaling_too(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_embeddings_with_and_without_dense_gradients(me: Rank) -> None:
     random = np.random.default_rng(me.rank)
@@ -380,7 +380,7 @@ def test_embeddings_with_and_without_dense_gradients(me: Rank) -> None:
     np.testing.assert_allclose(*results, atol=1e-6)
 
 
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(PAIRS)
 def test_layers_unfrozen_with_a_second_compile(me: Rank) -> None:
     model = network()
@@ -397,7 +397,7 @@ def test_layers_unfrozen_with_a_second_compile(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(PAIRS)
 def test_several_models_and_one_that_only_one_rank_has(me: Rank) -> None:
     if me.rank == 1:  # Keras numbers all layers and optimizers of a process, so names differ.
@@ -416,7 +416,7 @@ def test_several_models_and_one_that_only_one_rank_has(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_ways_to_train_give_the_same_weights(me: Rank) -> None:
     ways = [{"run_eagerly": True}]
@@ -437,7 +437,7 @@ def test_ways_to_train_give_the_same_weights(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_functional_and_subclassed_models(me: Rank) -> None:
     class Own(keras.Model):
@@ -460,8 +460,8 @@ def test_functional_and_subclassed_models(me: Rank) -> None:
         assert all(every[rank] == every[ranks[0]] for ranks in me.nodes for rank in ranks)
 
 
-@pytest.mark.extended(except_rows="3x2-node-keras-torch")
-@pytest.mark.release(except_rows="3x2-node")
+@pytest.mark.extended(except_rows="3x2-auto-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto")
 @on_ranks(traced_on(FEW_RANKS[0], [Job(3), *FEW_RANKS]))
 def test_overlapped_rounds_on_a_narrow_wire(me: Rank) -> None:
     model = trained(me, sgd(timing="awc", wire_dtype="bfloat16", staleness=1), epochs=3)
@@ -499,9 +499,9 @@ def tf():
     return tensorflow
 
 
-@pytest.mark.extended(except_rows="3x2-node-keras-torch")
-@pytest.mark.release(except_rows="3x2-node")
-@on_ranks(on(BOTH, [Job(3), Job(3, "node", 2)]))
+@pytest.mark.extended(except_rows="3x2-auto-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto")
+@on_ranks(on(BOTH, [Job(3), Job(3, "auto", 2)]))
 def test_data_is_exchanged_while_the_graph_computes(me: Rank) -> None:
     wait = Waits()
     keras.utils.set_random_seed(1)
@@ -535,8 +535,8 @@ def test_every_method_runs(me: Rank) -> None:
     assert {name for name, _ in refused} <= NOT_WITH_EVERY_OPTIMIZER, refused
 
 
-@pytest.mark.extended(except_rows="3x2-node-keras-torch")
-@pytest.mark.release(except_rows="3x2-node")
+@pytest.mark.extended(except_rows="3x2-auto-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto")
 @pytest.mark.keras3
 @on_ranks(PAIRS)
 def test_an_overflow_on_one_rank_stops_no_other_rank(me: Rank) -> None:
@@ -558,7 +558,7 @@ def test_an_overflow_on_one_rank_stops_no_other_rank(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @needs("tensorflow", "2.14", "bfloat16 without an abort in oneDNN")
 @on_ranks(ONE_SCOPE)
 def test_mixed_bfloat16_and_bfloat16_weights(me: Rank) -> None:
@@ -568,7 +568,7 @@ def test_mixed_bfloat16_and_bfloat16_weights(me: Rank) -> None:
 
 
 @pytest.mark.keras3
-@on_ranks(on(BOTH, [Job(2, "node", 2)]))
+@on_ranks(on(BOTH, [Job(2, "auto", 2)]))
 def test_the_error_for_mixed_float16_says_how_to_scale_the_loss(me: Rank) -> None:
     keras.config.set_dtype_policy("mixed_float16")
     model = network()
@@ -579,7 +579,7 @@ def test_the_error_for_mixed_float16_says_how_to_scale_the_loss(me: Rank) -> Non
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node-keras-torch")
+@pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(ONE_SCOPE)
 def test_saved_models_load_without_this_library_and_with_it(me: Rank) -> None:
     model = trained(me, hvd.DistributedOptimizer(keras.optimizers.Adam(0.01)))
@@ -611,7 +611,7 @@ def test_saved_models_load_without_this_library_and_with_it(me: Rank) -> None:
     assert int(again.optimizer.iterations.numpy()) == 8
 
 
-@pytest.mark.extended(except_rows="3x2-node-keras-torch")
+@pytest.mark.extended(except_rows="3x2-auto-keras-torch")
 @on_ranks(IN_A_NODE)
 def test_state_from_before_the_wrapping_is_kept(me: Rank) -> None:
     optimizer = keras.optimizers.Adam(0.01)
@@ -647,7 +647,7 @@ def test_operations_on_plain_values(me: Rank) -> None:
     np.testing.assert_array_equal(hvd.allreduce(variable), [ranks.mean()] * 2)
 
 
-@on_ranks(on(BOTH, [Job(2, "node", 2)]))
+@on_ranks(on(BOTH, [Job(2, "auto", 2)]))
 def test_settings_without_a_meaning_are_refused_by_name(me: Rank) -> None:
     def wrap(**arguments):
         return hvd.DistributedOptimizer(keras.optimizers.SGD(0.1), **arguments)
@@ -681,7 +681,7 @@ def test_wrapping_an_optimizer_again_gives_a_new_one(me: Rank) -> None:
     assert (first.gossip.round, second.gossip.round) == (1, 1)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_accurate_keeps_replicas_equal_through_an_overflow(me: Rank) -> None:
     keras.config.set_dtype_policy("mixed_float16")

@@ -18,8 +18,8 @@ from gossip_hvd.job import session
 from gossip_hvd.topology.nodes import Cluster
 
 
-@pytest.mark.extended(except_rows="3x2-node-keras-torch")
-@on_ranks(on(BOTH, [Job(3, "node", 2)]))
+@pytest.mark.extended(except_rows="3x2-auto-keras-torch")
+@on_ranks(on(BOTH, [Job(3, "auto", 2)]))
 def test_allreduce_has_the_gradient_of_the_undivided_batch(me: Rank) -> None:
     sizes = [2, 7, 3]
     assert hvd.weigh_by_samples(sizes[me.rank]) == sizes[me.rank] / 4
@@ -37,7 +37,7 @@ def test_allreduce_has_the_gradient_of_the_undivided_batch(me: Rank) -> None:
             hvd.weigh_by_samples(4)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_a_traced_step_reads_a_factor_that_changes_with_the_sites(me: Rank) -> None:
     """As if sites were lost and had joined; tests/elastic has real ones."""
@@ -56,7 +56,7 @@ def test_a_traced_step_reads_a_factor_that_changes_with_the_sites(me: Rank) -> N
     np.testing.assert_allclose(values(model), values(alone), atol=1e-6)
 
 
-@pytest.mark.extended(except_rows="2x1-node-keras-torch")
+@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
 def test_a_slow_machine_is_named_and_the_sparse_recipe_weighs_by_samples(me: Rank) -> None:
     size, words = (8, 4)[me.rank], ("waits for machine 1", "hvd.weigh_by_samples", "needs 0.12")

@@ -18,7 +18,7 @@ PAIR = on(["tensorflow"], [Job(2)])
 
 
 @pytest.mark.release
-@on_ranks(on(["tensorflow"], [Job(3, "node", 2)]))
+@on_ranks(on(["tensorflow"], [Job(3, "auto", 2)]))
 def test_backward_and_update_are_compiled_and_give_the_same_weights(me: Rank) -> None:
     seen, found = {}, []
 

@@ -20,7 +20,7 @@ import gossip_hvd.keras as hvd
 import gossip_hvd.tensorflow as adapter
 from gossip_hvd.job import direct_calls
 
-TWO, THREE = (on(["tensorflow"], [job]) for job in (Job(2), Job(3, "node", 2)))
+TWO, THREE = (on(["tensorflow"], [job]) for job in (Job(2, "node"), Job(3, "node", 2)))
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from gossip_hvd.methods import METHODS, method_of
 from tools.tables import features_of
 
 TWO_NODES = [Job(2, adapter="tensorflow")]
-ONE_NODE = [Job(2, "node", 2, adapter="tensorflow")]
+ONE_NODE = [Job(2, "auto", 2, adapter="tensorflow")]
 
 
 class AutoGraphWarnings(logging.Handler):

@@ -495,7 +495,7 @@ def test_the_error_for_a_missing_name_says_what_to_use(me: Rank) -> None:
 
 
 @on_ranks(on(("tensorflow",), [Job(2, "world", 2)]))
-def test_more_than_mpi_counts_is_refused(me: Rank) -> None:
+def test_more_than_mpi_counts_is_sent_by_this_library_and_refused_as_a_gradient(me: Rank) -> None:
     def step(x, sparse=False):
         weight = keras.Variable(x)
         gradient = tf.IndexedSlices(x, tf.range(len(x)), tf.shape(x)) if sparse else x
@@ -507,11 +507,11 @@ def test_more_than_mpi_counts_is_refused(me: Rank) -> None:
     any_size = tf.function(lambda x: hvd.allgather(x), input_signature=[tf.TensorSpec([None])])
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(counting, "MOST", 10)
-        for call in (hvd.allreduce, hvd.alltoall, hvd.reducescatter, broadcast, step):
-            call(tf.ones(10))
-            with pytest.raises(ValueError, match="12 elements, and Horovod's MPI counts to 10"):
-                call(tf.ones(12))
-        for call in (hvd.allgather, any_size, lambda x: step(x, sparse=True)):
-            call(tf.ones(5))
-            with pytest.raises((ValueError, tf.errors.InvalidArgumentError), match="the result of"):
-                call(tf.ones(6))
+        for call in (hvd.allreduce, hvd.alltoall, hvd.reducescatter, broadcast, any_size):
+            assert set(call(tf.ones(12)).numpy()) == {1.0}
+        step(tf.ones(10))
+        with pytest.raises(ValueError, match="12 elements, and Horovod's MPI counts to 10"):
+            step(tf.ones(12))
+        step(tf.ones(5), sparse=True)
+        with pytest.raises((ValueError, tf.errors.InvalidArgumentError), match="the result of"):
+            step(tf.ones(6), sparse=True)

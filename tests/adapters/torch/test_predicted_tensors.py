@@ -82,7 +82,7 @@ def compared(rank, make, **options):
     return run
 
 
-@on_ranks([Job(2), Job(3, "node", 2)])
+@on_ranks([Job(2), Job(3, "auto", 2)])
 def test_steps_of_whole_tensors_are_predicted_to_the_bit(rank: Rank) -> None:
     overlaps = [False] + [True] * (STEPS - 1)
     for make in (lars, LAMB, partial(torch.optim.RMSprop, lr=1e-4), torch.optim.Adagrad):

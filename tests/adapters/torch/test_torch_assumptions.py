@@ -22,7 +22,7 @@ from gossip_hvd.torch.core.checks.local_parameters import local_among
 
 pytestmark = pytest.mark.large_model
 
-NODES = [Job(2), Job(3, "node", 2)]
+NODES = [Job(2), Job(3, "auto", 2)]
 
 
 def network(dtype=torch.float32):
@@ -212,7 +212,7 @@ def sets(key, value, *steps):
 
 @pytest.mark.extended
 @pytest.mark.release(except_rows="4x1-node")
-@on_ranks([Job(2), Job(2, "world"), Job(2, "node", 2), Job(4)])
+@on_ranks([Job(2, "node"), Job(2, "world"), Job(2, "node", 2), Job(4, "node")])
 def test_hyperparameters_and_step_counts_that_differ_are_named_once(me: Rank) -> None:
     last = me.size - 1
     for options in ({"method": "crossover"}, {"method": "allreduce"}):
@@ -264,7 +264,7 @@ def test_a_schedule_may_lag_where_a_loss_scaler_has_skipped_a_step(me: Rank) -> 
 
 
 @pytest.mark.extended(except_rows="2x1-node")
-@on_ranks([Job(2), Job(2, "world"), Job(2, "node", 2)])
+@on_ranks([Job(2, "node"), Job(2, "world"), Job(2, "node", 2)])
 def test_ranks_that_have_joined_are_not_compared(me: Rank) -> None:
     model = network()
     optimizer = torch.optim.Adam(model.parameters())
@@ -314,7 +314,7 @@ def equal_everywhere(me, tensor):
     return all(one == tensor.tolist() for one in me.gather(tensor.tolist()))
 
 
-@on_ranks([Job(2), Job(2, "node", 2)])
+@on_ranks([Job(2), Job(2, "auto", 2)])
 def test_a_merge_leaves_rank_local_parameters_alone(me: Rank) -> None:
     for keeps_optimizers in (True, False):
         model = Hybrid(me.rank, rows=5 + me.rank * keeps_optimizers)

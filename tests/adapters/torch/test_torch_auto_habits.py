@@ -290,7 +290,7 @@ def test_a_step_that_one_rank_skips_is_named_and_puts_off_the_merge(me: Rank) ->
     assert script.is_equal_everywhere
 
 
-@on_ranks([Job(2), Job(3, "node", 2)])
+@on_ranks([Job(2), Job(3, "auto", 2)])
 def test_the_first_all_reduce_after_gossip_starts_from_equal_replicas(me: Rank) -> None:
     with scripted({2: "gossip-delayed", 6: "allreduce"}), warned(me):
         script = Script(me)
@@ -391,7 +391,7 @@ ALL_REDUCES = ("host", "host-fp16", "allreduce", "accurate-4", "normalized-4", "
 
 
 @needs_scaler
-@on_ranks([Job(2), Job(3, "node", 2)])
+@on_ranks([Job(2), Job(3, "auto", 2)])
 def test_the_invariants_hold_whatever_happens_around_the_changes_of_method(me: Rank) -> None:
     for seed in range(repeats(24)):
         draws = random.Random(f"{seed} {me.size}")

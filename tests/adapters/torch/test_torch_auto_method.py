@@ -82,7 +82,7 @@ class Training:
         return len(set(self.me.gather(self.values.numpy().tobytes()))) == 1
 
 
-@on_ranks([Job(2), Job(3, "node", 2)])
+@on_ranks([Job(2), Job(3, "auto", 2)])
 def test_on_a_fast_link_it_stays_with_horovod(me: Rank) -> None:
     for op in (hvd.Average, hvd.Sum):
         with slow_link(*FAST) as told:
@@ -96,7 +96,7 @@ def test_on_a_fast_link_it_stays_with_horovod(me: Rank) -> None:
         assert choice.step == choice.baseline_step == pytest.approx(1.0, rel=0.01)
 
 
-@on_ranks([Job(2), Job(3, "node", 2)])
+@on_ranks([Job(2), Job(3, "auto", 2)])
 def test_shuffled_data_gossip_with_the_correction_and_end_with_one_state(me: Rank) -> None:
     with slow_link(*SLOW) as told, warned(me):
         run = Training(me).until_gossip().train(TRIAL)
@@ -219,7 +219,7 @@ def test_an_optimizer_that_overwrites_the_weights_keeps_the_all_reduce(me: Rank)
 
 
 @pytest.mark.skipif(not hasattr(torch.amp, "GradScaler"), reason="no loss scaler for the CPU")
-@on_ranks([Job(2), Job(2, "node", 2)])
+@on_ranks([Job(2), Job(2, "auto", 2)])
 def test_a_node_out_of_data_ends_with_the_state_of_those_that_had_data(me: Rank) -> None:
     for method in ("auto", "allreduce"):
         with slow_link(*SLOW):

@@ -27,7 +27,7 @@ from gossip_hvd.transport.mpi import MpiWire
 pytestmark = [pytest.mark.large_model, pytest.mark.slow_link]
 
 TWO = [Job(2)]
-NODES = [Job(2), Job(3, "node", 2), Job(4)]
+NODES = [Job(2), Job(3, "auto", 2), Job(4)]
 STEPS = 5
 
 
@@ -198,7 +198,7 @@ MEANS = (
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node")
+@pytest.mark.release(except_rows="3x2-auto")
 @on_ranks(NODES)
 def test_all_reduce_keeps_its_bits_with_any_optimizer_and_clipping(rank: Rank) -> None:
     for options in MEANS:
@@ -207,7 +207,7 @@ def test_all_reduce_keeps_its_bits_with_any_optimizer_and_clipping(rank: Rank) -
 
 
 @pytest.mark.extended(except_rows="3x|4x")
-@on_ranks([Job(2), Job(4, "node", 2)])
+@on_ranks([Job(2), Job(4, "auto", 2)])
 def test_bytes_travel_before_the_next_gradient_is_computed(rank: Rank) -> None:
     def await_bytes(gossip, before, _):
         until = time.monotonic() + 60
@@ -233,8 +233,8 @@ def test_bytes_travel_before_the_next_gradient_is_computed(rank: Rank) -> None:
     assert len(seen) == 1 + len(means)
 
 
-@pytest.mark.extended(except_rows="4x2-node")
-@on_ranks([Job(2), Job(4, "node", 2)])
+@pytest.mark.extended(except_rows="4x2-auto")
+@on_ranks([Job(2), Job(4, "auto", 2)])
 def test_buffers_take_at_most_one_shard_more_than_blocking(rank: Rank) -> None:
     for options in {}, {"wire_dtype": "int8"}:
         held = []
@@ -249,7 +249,7 @@ def clip(run):
 
 
 @pytest.mark.extended
-@on_ranks([Job(2), Job(4, "node", 2)])
+@on_ranks([Job(2), Job(4, "auto", 2)])
 def test_clipped_steps_keep_the_mean_and_depend_on_no_timing(rank: Rank) -> None:
     def step(run):
         """The mean after the step is that of what plain optimizers would have made."""
@@ -272,7 +272,7 @@ def test_clipped_steps_keep_the_mean_and_depend_on_no_timing(rank: Rank) -> None
     assert 0 < (run.weights() - blocking).norm() < 0.05 * (blocking - start).norm()
 
 
-@on_ranks([Job(2), Job(4, "node", 2)])
+@on_ranks([Job(2), Job(4, "auto", 2)])
 def test_a_step_that_was_predicted_and_left_out_keeps_the_mean(rank: Rank) -> None:
     means = []
     for timing in "backward", "blocking":
@@ -374,7 +374,7 @@ def test_a_backward_through_a_critic_that_has_stepped_is_not_predicted(rank: Ran
 
 
 @pytest.mark.extended
-@on_ranks([Job(2), Job(3, "node", 2)])
+@on_ranks([Job(2), Job(3, "auto", 2)])
 def test_accumulation_and_unused_parameters_keep_the_bits(rank: Rank) -> None:
     def twice(run):
         run.loss().backward()
@@ -474,7 +474,7 @@ def test_a_clipped_run_resumes_to_the_bit(rank: Rank) -> None:
 
 
 @pytest.mark.extended
-@on_ranks([Job(2), Job(3, "node", 2)])
+@on_ranks([Job(2), Job(3, "auto", 2)])
 def test_the_gpu_path_keeps_its_bits(rank: Rank) -> None:
     with a_card() as device:
         for options in {}, {"wire_dtype": "int8"}, {"dtype": torch.bfloat16}, MEANS[2]:

@@ -27,7 +27,7 @@ from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
 
 pytestmark = pytest.mark.large_model
 
-JOBS = [Job(2), Job(2, "world"), Job(3, "node", 2)]
+JOBS = [Job(2, "node"), Job(2, "world"), Job(3, "node", 2)]
 
 
 def dataset(length: int) -> TensorDataset:
@@ -87,7 +87,7 @@ def test_allreduce_has_the_gradient_of_the_undivided_batch(me: Rank) -> None:
         assert_as_undivided(me, model, data, notes, passes)
 
 
-@on_ranks([Job(2), Job(3, "node", 2)])
+@on_ranks([Job(2), Job(3, "auto", 2)])
 def test_gradients_that_the_program_sets_and_batches_that_it_makes_are_weighted(me: Rank) -> None:
     data, model, notes = dataset(24), mlp(), []
     loader = hvd.BalancedDataLoader(data, 12, speed=1 + me.rank, max_batch_size=7)
@@ -108,7 +108,7 @@ def test_gradients_that_the_program_sets_and_batches_that_it_makes_are_weighted(
     assert_as_undivided(me, model, data, notes)
 
 
-@on_ranks([Job(3), Job(3, "node", 2)])
+@on_ranks([Job(3), Job(3, "auto", 2)])
 def test_under_gossip_the_mean_of_the_nodes_takes_the_undivided_step_of_sgd(me: Rank) -> None:
     data, model, notes = dataset(12), mlp(), []
     optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters())
@@ -118,7 +118,7 @@ def test_under_gossip_the_mean_of_the_nodes_takes_the_undivided_step_of_sgd(me: 
 
 
 @pytest.mark.extended
-@on_ranks([Job(2), Job(3, "node", 2)])
+@on_ranks([Job(2), Job(3, "auto", 2)])
 def test_all_ranks_follow_measured_speeds_at_the_same_batch(me: Rank) -> None:
     """By a clock that counts real waits, and one second for a sample; two on the slow rank."""
     data, model, notes, shares, worked = dataset(30 * 8), mlp(), [], [], [0.0]
@@ -149,7 +149,7 @@ def test_all_ranks_follow_measured_speeds_at_the_same_batch(me: Rank) -> None:
     assert again.shares == shares[-1]
 
 
-@on_ranks([Job(2), Job(2, "node", 2)])
+@on_ranks([Job(2), Job(2, "auto", 2)])
 def test_the_wait_for_a_slow_rank_is_counted_as_a_wait(me: Rank) -> None:
     model = mlp()
     optimizer = hvd.DistributedOptimizer(sgd(model), model.named_parameters())
@@ -275,8 +275,8 @@ def assert_divided_batches_train_as_one(me: Rank, batches, data, steps: int, wor
     torch.testing.assert_close(flat(model), flat(alone), rtol=1e-10, atol=1e-12)
 
 
-@pytest.mark.extended(except_rows="3x2-node")
-@on_ranks([Job(2), Job(3, "node", 2)])
+@pytest.mark.extended(except_rows="3x2-auto")
+@on_ranks([Job(2), Job(3, "auto", 2)])
 def test_a_batch_sampler_weighs_ranks_that_differ_in_batch_size_and_accumulation(me: Rank) -> None:
     """With batches of one, the last step has empty passes; the third run begins at a step."""
     for length, size, first in ((53, 3 + 2 * me.rank, 0), (8, 1, 0), (53, 3 + 2 * me.rank, 1)):

@@ -79,7 +79,7 @@ def test_a_call_before_init_is_an_error(me: Rank) -> None:
         hvd.average_parameters(model)
 
 
-@pytest.mark.extended(except_rows="3x1-node")
+@pytest.mark.extended(except_rows="3x1-auto")
 @on_ranks([Job(1), Job(4), Job(3)], bare=True)
 def test_init_works_again_after_shutdown(me: Rank) -> None:
     sizes = [size for size in (1, 2, 3, None, 2, 1) if size is None or size <= me.size]

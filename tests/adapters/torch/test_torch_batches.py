@@ -39,7 +39,7 @@ def backward(model, optimizer, before_first_layer=lambda _: None):
 
 @pytest.mark.extended
 @pytest.mark.release(except_rows="2x1")
-@on_ranks([Job(2), Job(3, "node", 2), Job(4)])
+@on_ranks([Job(2), Job(3, "auto", 2), Job(4)])
 def test_batches_change_no_bit_even_if_predictions_are_inexact(rank: Rank) -> None:
     def train(batch, **options):
         with batches_of(batch):
@@ -101,7 +101,7 @@ def test_a_backward_that_raises_leaves_nothing_in_the_batch(rank: Rank) -> None:
     assert torch.equal(*found)
 
 
-@on_ranks([Job(2), Job(3, "node", 2)])
+@on_ranks([Job(2), Job(3, "auto", 2)])
 def test_the_slowest_link_decides_the_batch_of_all_ranks(rank: Rank) -> None:
     def measure(bits):
         def timed(wire, target, source, buffers):

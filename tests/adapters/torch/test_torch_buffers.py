@@ -40,7 +40,7 @@ def keeps_its_cache(model, rank):
     return len(model.at.table) == model.at.length == 3 + rank
 
 
-@on_ranks([Job(2), Job(2, "world")])
+@on_ranks([Job(2, "node"), Job(2, "world")])
 def test_each_kind_of_buffer_is_merged_by_its_rule(me: Rank) -> None:
     expected = {
         "auto": (0.5, CODES, 0, me.rank),
@@ -110,7 +110,7 @@ def test_a_merging_restore_follows_the_same_rule(me: Rank) -> None:
     shutil.rmtree(folder, ignore_errors=True)
 
 
-@on_ranks([Job(3, "node", 2)])
+@on_ranks([Job(3, "auto", 2)])
 def test_every_node_counts_once_in_the_mean_of_running_statistics(me: Rank) -> None:
     """So it does in the mean of the weights, to which the statistics belong."""
     model = torch.nn.BatchNorm1d(2)

@@ -23,7 +23,7 @@ import gossip_hvd.torch as hvd
 
 pytestmark = pytest.mark.large_model
 
-JOBS = [Job(4), Job(4, "node", 2)]
+JOBS = [Job(4), Job(4, "auto", 2)]
 IN_FLIGHT = {"method": "ceca", "timing": "awc"}
 """A method that has its own array, with a timing that leaves an exchange in flight."""
 
@@ -62,7 +62,7 @@ def error_on_all(me: Rank, message: str, action: Any) -> None:
     assert len(set(me.gather(str(caught.value)))) == 1, "ranks raised different errors"
 
 
-@pytest.mark.extended(except_rows="4x2-node")
+@pytest.mark.extended(except_rows="4x2-auto")
 @on_ranks(JOBS)
 def test_torch_save_can_save_a_state_taken_during_an_exchange(me: Rank) -> None:
     model, optimizer = made(**IN_FLIGHT)
@@ -85,7 +85,7 @@ def test_torch_save_can_save_a_state_taken_during_an_exchange(me: Rank) -> None:
     assert all(torch.equal(a, b) for a, b in pairs)
 
 
-@pytest.mark.extended(except_rows="4x2-node")
+@pytest.mark.extended(except_rows="4x2-auto")
 @on_ranks(JOBS)
 def test_taking_a_state_waits_for_no_rank_and_changes_nothing(me: Rank) -> None:
     runs = []
@@ -136,7 +136,7 @@ def test_a_state_that_does_not_fit_on_one_rank_is_refused_on_all(me: Rank) -> No
     gossip.load_state_dict(late)
 
 
-@pytest.mark.extended(except_rows="4x2-node")
+@pytest.mark.extended(except_rows="4x2-auto")
 @on_ranks(JOBS)
 def test_a_rank_that_cannot_write_is_an_error_on_all_ranks_and_old_files_remain(me: Rank) -> None:
     model, optimizer = made(**IN_FLIGHT)
@@ -181,7 +181,7 @@ def test_state_that_is_not_plain_is_named_on_all_ranks(me: Rank) -> None:
         assert hvd.restore(path, model=model, optimizer=optimizer) is None
 
 
-@pytest.mark.extended(except_rows="4x2-node")
+@pytest.mark.extended(except_rows="4x2-auto")
 @on_ranks(JOBS)
 def test_all_nodes_continue_from_the_same_checkpoint(me: Rank) -> None:
     """Nodes have separate disks. Node 1's newest file is damaged; node 0 lacks the one before."""
@@ -213,7 +213,7 @@ def test_all_nodes_continue_from_the_same_checkpoint(me: Rank) -> None:
             hvd.restore(mine, model=model, optimizer=optimizer)
 
 
-@on_ranks([Job(4, "node", 2)])
+@on_ranks([Job(4, "auto", 2)])
 def test_values_that_differ_inside_a_node_are_saved_for_each_rank_and_others_once(me: Rank) -> None:
     model = torch.nn.Sequential(torch.nn.Linear(40, 100), torch.nn.BatchNorm1d(100))
     optimizer = torch.optim.Adam(model.parameters())
@@ -246,7 +246,7 @@ def test_values_that_differ_inside_a_node_are_saved_for_each_rank_and_others_onc
     assert not torch.equal(means[0], means[1])
 
 
-@on_ranks([Job(4, "node", 2)])
+@on_ranks([Job(4, "auto", 2)])
 def test_equal_tensors_are_restored_with_separate_memory(me: Rank) -> None:
     model, optimizer = made()
     with directory(me) as path:

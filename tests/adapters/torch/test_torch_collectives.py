@@ -23,9 +23,10 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.operations import Pacing
 from gossip_hvd.job import session
+from gossip_hvd.torch.core.operations import handles
 from gossip_hvd.torch.horovod_api import functions
 
-MANY = [Job(1), Job(1, "world"), Job(2), *BOTH_SCOPES, *UNEVEN[:2]]
+MANY = [Job(1, "node"), Job(1, "world"), Job(2, "node"), *BOTH_SCOPES, *UNEVEN[:2]]
 FLOATS = (torch.float32, torch.float64, torch.float16, torch.bfloat16)
 NUMBERS = (*FLOATS, torch.int32, torch.int64)
 
@@ -398,7 +399,7 @@ def test_average_parameters_of_a_model_trained_in_part(me: Rank) -> None:
     )
 
 
-@on_ranks([Job(3), Job(4, "node", 2)])
+@on_ranks([Job(3, "node"), Job(4, "node", 2)])
 def test_the_thread_that_waits_runs_small_operations_itself(me: Rank) -> None:
     """Only the library's own thread runs operations that call MPI's collectives."""
     operations = session.current().operations
@@ -417,8 +418,8 @@ def test_the_thread_that_waits_runs_small_operations_itself(me: Rank) -> None:
         me.settle()
 
 
-@pytest.mark.extended(except_rows="4x2-node")
-@on_ranks([Job(2), Job(4, "node", 2)])
+@pytest.mark.extended(except_rows="4x2-auto")
+@on_ranks([Job(2), Job(4, "auto", 2)])
 def test_threads_that_wait_share_the_work_with_the_librarys_thread(me: Rank) -> None:
     def work(number: int) -> list[float]:
         draw = random.Random(f"{me.rank} {number}")
@@ -443,7 +444,7 @@ def test_threads_that_wait_share_the_work_with_the_librarys_thread(me: Rank) -> 
     assert results == [[i + (me.size - 1) / 2 for i in range(30)]] * 3
 
 
-@on_ranks([Job(2), Job(4, "node", 2)])
+@on_ranks([Job(2), Job(4, "auto", 2)])
 def test_an_interrupt_of_the_working_thread_loses_no_operation(me: Rank) -> None:
     caught = 0
     for i in range(40):
@@ -468,7 +469,7 @@ def test_an_interrupt_of_the_working_thread_loses_no_operation(me: Rank) -> None
 
 
 @on_ranks([Job(2, "world")])
-def test_more_than_mpi_counts_is_sent_in_pieces_or_refused(me: Rank) -> None:
+def test_more_than_mpi_counts_is_sent_in_pieces(me: Rank) -> None:
     expected = torch.arange(3000.0).reshape(1000, 3).t()
     weight = torch.nn.Parameter(expected + me.rank)
     optimizer = torch.optim.SGD([weight], lr=0.1, momentum=0.9)
@@ -479,16 +480,14 @@ def test_more_than_mpi_counts_is_sent_in_pieces_or_refused(me: Rank) -> None:
         hvd.broadcast_parameters([weight], 0)
         hvd.broadcast_optimizer_state(optimizer, 0)
         assert hvd.broadcast_object(f"{me.rank}" * 5000) == "0" * 5000
-        with pytest.raises(ValueError, match="3000 elements, and Horovod's MPI counts to 2047"):
-            hvd.allreduce(expected)
-        assert len(hvd.allgather(torch.ones(2047 * me.rank))) == 2047
-        with pytest.raises(ValueError, match=r"result of allgather.* 2048 elements"):
-            hvd.allgather(torch.ones(1024))
+        patch.setattr(handles, "MOST", 2047)
+        assert torch.equal(hvd.allreduce(expected), expected)
+        assert len(hvd.allgather(torch.ones(2047))) == 2 * 2047
     assert torch.equal(weight, expected)
     assert torch.equal(optimizer.state[weight]["momentum_buffer"], expected)
 
 
-@on_ranks([Job(2, "node", 2)])
+@on_ranks([Job(2, "auto", 2)])
 def test_a_gradient_of_more_than_mpi_counts_is_refused_by_name(me: Rank) -> None:
     table = torch.nn.Parameter(torch.zeros(3000))
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([table], lr=1.0), [("table", table)])
@@ -503,7 +502,7 @@ def test_a_gradient_of_more_than_mpi_counts_is_refused_by_name(me: Rank) -> None
             table.sum().backward()
 
 
-@on_ranks([Job(2, "node", 2)])
+@on_ranks([Job(2, "auto", 2)])
 def test_more_sparse_rows_than_mpi_counts_are_refused(me: Rank) -> None:
     table = torch.nn.Embedding(9, 100, sparse=True)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(table.parameters(), lr=1.0))

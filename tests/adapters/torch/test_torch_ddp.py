@@ -120,7 +120,7 @@ from gossip_hvd.torch import ddp
 
 def work(rank, case):
     if case == "stalls":
-        os.environ["GOSSIP_HVD_STALL_TIMEOUT"] = "5"
+        os.environ.update(GOSSIP_HVD_STALL_TIMEOUT="5", GOSSIP_HVD_SHUTDOWN_TIMEOUT="5")
     dist.init_process_group("gloo", f"file://{sys.argv[1]}/{case}", rank=rank, world_size=2)
     model = torch.nn.parallel.DistributedDataParallel(torch.nn.BatchNorm1d(2))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)

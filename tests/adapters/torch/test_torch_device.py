@@ -525,6 +525,7 @@ def test_nccl_buckets_are_collected_without_the_host(nccl: bool, monkeypatch: An
         poll=lambda _: False, synchronize=ordered.append, orders_streams=lambda _: nccl
     )
     monkeypatch.setattr(gradients, "horovod", backend)
+    monkeypatch.setattr("gossip_hvd.torch.core.operations.backend.horovod", backend)
     monkeypatch.setattr(gradients, "watched", mock.Mock(side_effect=TimeoutError("rank 1")))
     reduction = mock.Mock(_under_way=deque(), _is_in_place=lambda _: False, _host=None)
     reduction._collect = lambda one: collected.append(one.wait(None))

@@ -8,13 +8,15 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 import horovod.torch as horovod
+import pytest
 import torch
 from horovod.torch import allreduce, size  # bound before init
 from rank import Rank
 from ranks import Job, on_ranks
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.job import direct_calls
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import direct_calls, scope, session
 
 
 @contextmanager
@@ -37,7 +39,7 @@ def train(wrap) -> None:
         optimizer.step()
 
 
-@on_ranks([Job(2), Job(3, "node", 2)])
+@on_ranks([Job(2, "node"), Job(3, "node", 2)])
 def test_each_call_is_named_once(me: Rank) -> None:
     ours, one = len(me.nodes[me.node]), torch.ones(1)
     with named(me, "allreduce", "size"):
@@ -75,7 +77,7 @@ def test_our_calls_and_those_for_the_node_reach_no_hook(me: Rank) -> None:
             assert horovod.broadcast_object(me.rank, 1, process_set=node) == 1
 
 
-@on_ranks([Job(2, "world"), Job(2, "node", 2)])
+@on_ranks([Job(2), Job(2, "node", 2)])
 def test_a_horovod_of_all_ranks_is_not_named(me: Rank) -> None:
     with named(me):
         assert allreduce(torch.ones(1), op=horovod.Sum) == size() == 2
@@ -85,7 +87,18 @@ def test_a_horovod_of_all_ranks_is_not_named(me: Rank) -> None:
 def test_shutdown_leaves_horovod_as_it_was(me: Rank) -> None:
     library = horovod.mpi_ops._basics.MPI_LIB_CTYPES
     before = library.horovod_size
-    hvd.init(node_size=1)
+    hvd.init(node_size=1, horovod_scope="node")
     hvd.shutdown()
     assert type(horovod.global_process_set) is horovod.ProcessSet
     assert library.horovod_size is before
+
+
+@on_ranks([Job(2)], bare=True)
+def test_distant_nodes_get_a_horovod_each_and_its_own_calls_are_refused(me: Rank) -> None:
+    with patch.object(scope, "FAR", 0.0):
+        hvd.init(node_size=1)
+    assert session.current().scope == "node"
+    assert hvd.allreduce(torch.ones(1), op=hvd.Sum) == 2
+    for call in (size, lambda: allreduce(torch.ones(1))):
+        with pytest.raises(ConfigError, match=r"only the 1 of 2 ranks.*horovod_scope='world'"):
+            call()

@@ -24,7 +24,7 @@ from gossip_hvd.job import rendezvous
 from gossip_hvd.torch.core.groups import default_group
 from gossip_hvd.torch.distributed import init_process_group
 
-JOBS = [Job(2), Job(3, "world", 2)]
+JOBS = [Job(2, "node"), Job(3, "world", 2)]
 
 
 @contextmanager
@@ -80,7 +80,7 @@ def test_two_groups_in_two_threads_keep_their_sums(me: Rank) -> None:
 
 
 @needs("torch", "2.6", "node_mesh")
-@on_ranks([Job(4, "node", 2)])
+@on_ranks([Job(4, "auto", 2)])
 def test_nodes_make_groups_of_their_own_at_the_same_time(me: Rank) -> None:
     """As ``fully_shard`` does for a number as ``reshard_after_forward``."""
     for _ in range(3):
@@ -159,7 +159,7 @@ def test_gathering_and_scattering(me: Rank) -> None:
     assert [part.tolist() for part in parts] == [[me.rank] * (rank + 1) for rank in ranks]
 
 
-@on_ranks([Job(3, "node", 2)])
+@on_ranks([Job(3, "auto", 2)])
 @over_mpi()
 def test_a_subgroup_works_or_is_refused_by_name(me: Rank) -> None:
     for _ in range(2):
@@ -210,3 +210,17 @@ def test_shutdown_destroys_the_group_and_ends_a_barrier_without_this_rank(me: Ra
     hvd.init(node_size=1)
     assert (os.environ["RANK"], os.environ["WORLD_SIZE"]) == (f"{me.rank}", "2")
     assert "LOCAL_RANK" not in os.environ, "a plain Accelerator would look for MASTER_ADDR"
+
+
+@on_ranks([Job(2)])
+def test_the_local_rank_is_exported_before_the_group_is_made(me: Rank) -> None:
+    """NCCL may bind the group to the GPU that this variable names."""
+
+    def start(_):
+        assert os.environ["LOCAL_RANK"] == f"{me.rank}"
+        raise InterruptedError
+
+    with mock.patch.dict(os.environ), mock.patch.object(default_group, "_start", start):
+        os.environ.pop("LOCAL_RANK", None)
+        with pytest.raises(InterruptedError):
+            init_process_group()

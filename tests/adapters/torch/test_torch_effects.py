@@ -17,7 +17,7 @@ from gossip_hvd import messages
 
 pytestmark = pytest.mark.large_model
 
-TWO_NODES = [Job(2), Job(3, "node", 2)]
+TWO_NODES = [Job(2), Job(3, "auto", 2)]
 OUTER = {"method": "diloco", "period": 2}
 STATEFUL = [
     OUTER,

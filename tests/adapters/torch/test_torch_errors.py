@@ -252,7 +252,7 @@ def test_changes_after_gradients_were_exchanged_are_refused(me: Rank) -> None:
         optimizer.step()
 
 
-@on_ranks([Job(3, "node", 2)])
+@on_ranks([Job(3, "auto", 2)])
 def test_one_line_if_nodes_of_different_sizes_count_the_same(me: Rank) -> None:
     lines: list[str] = []
     handler = logging.Handler()

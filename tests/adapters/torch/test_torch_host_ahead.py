@@ -98,7 +98,7 @@ def a_card_for_a_large_model():
         yield
 
 
-@on_ranks([Job(4, "node", 2)])
+@on_ranks([Job(4, "auto", 2)])
 def test_gossip_overlaps_although_horovods_handles_are_late(rank: Rank) -> None:
     for options in {}, {"compression": hvd.Compression.fp16}:
         with a_card_for_a_large_model():
@@ -109,7 +109,7 @@ def test_gossip_overlaps_although_horovods_handles_are_late(rank: Rank) -> None:
         assert early > 0.5, (options, early)
 
 
-@on_ranks([Job(2), Job(4, "node", 2)])
+@on_ranks([Job(2), Job(4, "auto", 2)])
 def test_backward_is_timed_on_the_gpu(rank: Rank) -> None:
     with a_card_for_a_large_model():
         (run := Run()).train()

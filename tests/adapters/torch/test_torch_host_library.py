@@ -11,24 +11,27 @@ from unittest import mock
 import horovod.torch as horovod
 import pytest
 import torch
+from horovod.common.exceptions import HorovodInternalError
 from rank import Rank
 from ranks import Job, on_ranks
 from scripted import scripted
 from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.adapter.host_reduction import MOST_REFUSALS, Devices
+from gossip_hvd.adapter.host_reduction import Devices
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job import host_span, session
+from gossip_hvd.job import session
 from gossip_hvd.torch.core.device import cuda
+from gossip_hvd.torch.core.reduction import host_library
 from gossip_hvd.torch.core.reduction.host_library import HostWait
+from gossip_hvd.tuning import policy
 from gossip_hvd.tuning.config import HostLibrary
 
 pytestmark = pytest.mark.large_model
 
-UNEQUAL = Job(3, "node", 2)
+UNEQUAL = Job(3, "auto", 2)
 TO_AND_FRO = {0: "host", 1: "host", 4: "allreduce", 6: "host"}
 
 
@@ -100,11 +103,7 @@ class Run:
         return self.gossip._model.host.library()
 
 
-def spans_all_ranks():
-    return session.current().host_spans["torch"]._spanned() == hvd.size()
-
-
-@on_ranks([Job(2), UNEQUAL, Job(3, "world", 2), Job(3, sites="0,1;2")])
+@on_ranks([Job(2), UNEQUAL, Job(3, sites="0,1;2")])
 def test_it_trains_as_one_process_with_the_scripts_arguments(me: Rank) -> None:
     cases = [
         {"sparse": True},
@@ -145,17 +144,15 @@ def test_fp16_is_the_scripts_own_compression_and_each_step_reports_its_wait(me: 
 
 
 @on_ranks([UNEQUAL])
-def test_gossip_has_a_horovod_for_each_node_and_ends_with_one_model(me: Rank) -> None:
+def test_it_changes_to_gossip_and_back_and_ends_with_one_model(me: Rank) -> None:
     with scripted({1: "host", 3: "gossip", 6: "host"}):
-        run = Run(me).train(5)
-        assert not spans_all_ranks()
-        run.train(4)
+        run = Run(me).train(9)
     assert run.by_host[1:] == [True] * 2 + [False] * 4 + [True] * 2
     assert run.is_equal_everywhere
 
 
 @on_ranks([UNEQUAL])
-def test_a_restored_job_goes_on_with_the_span_of_its_method(me: Rank) -> None:
+def test_a_restored_job_goes_on_with_its_method(me: Rank) -> None:
     with scripted({1: "host", 3: "gossip"}):
         run = Run(me).train(2)
         saved = [copy.deepcopy(one.state_dict()) for one in (run.model, run.control, run.gossip)]
@@ -202,85 +199,32 @@ def test_the_node_keeps_its_set_for_other_optimizers_and_the_script(me: Rank) ->
             assert found == [3, ranks[-1]][: len(handles)]
     assert auto.by_host[2:] == [True] * 3 + [False] * 2
     assert max(auto.error, fixed.error) < 1e-6
-    assert not spans_all_ranks()
 
 
-@on_ranks([Job(4, "node", 2)])
-def test_sync_batch_norm_and_roots_mean_the_same_in_the_worlds_horovod(me: Rank) -> None:
-    node, norm = hvd.node_process_set(), hvd.SyncBatchNorm(1)
-    inputs = torch.tensor([[me.rank], [2.0 * me.rank]])
-    before = norm(inputs)
-    with scripted({1: "host"}):
-        run = Run(me).train(2)
-    assert spans_all_ranks()
-    assert torch.equal(norm(inputs), before)
-    last = me.nodes[me.node][-1]
-    assert hvd.broadcast(torch.tensor(me.rank), last, process_set=node) == last
-    direct = horovod.allreduce(torch.tensor(me.rank), op=hvd.Sum, process_set=node)
-    assert direct == sum(me.nodes[me.node])
-    with warned(me):
-        assert horovod.broadcast(torch.tensor(me.rank), 1, process_set=node) == last
-        assert horovod.broadcast_object(me.rank, 1, process_set=node) == last
-    assert spans_all_ranks()
-    assert run.error < 1e-6
-
-
-@on_ranks([UNEQUAL])
-def test_an_operation_that_stays_pending_keeps_horovod_inside_the_node(me: Rank) -> None:
-    def begin():
-        return hvd.allreduce_async(torch.ones(1), op=hvd.Sum, process_set=hvd.node_process_set())
-
-    handle = begin() if me.rank == 0 else None
-    with scripted({1: "host"}), mock.patch.object(host_span, "GRACE", 0.01):
-        run = Run(me, op=hvd.Sum).train(MOST_REFUSALS + 1)
-    if me.node == 0:
-        assert hvd.synchronize(handle or begin()) == 2
+@on_ranks([Job(2, "node")])
+def test_in_scope_node_the_baseline_is_the_exact_all_reduce(me: Rank) -> None:
+    run = Run(me).train(2)
+    assert run.library is None
     assert not any(run.by_host)
-    assert run.library is None
     assert run.error < 1e-6
 
 
-@on_ranks([Job(2)])
-def test_direct_calls_of_horovod_keep_seeing_the_node(me: Rank) -> None:
-    assert horovod.size() == 1
-    with scripted({1: "host"}):
-        run = Run(me).train(MOST_REFUSALS + 1)
-    assert horovod.size() == 1
-    assert run.library is None
-    assert run.error < 1e-6
-
-
-@on_ranks([Job(3, sites="0;1,2")])
-def test_direct_calls_see_the_node_while_horovod_spans_all_ranks(me: Rank) -> None:
-    ranks, own = me.nodes[me.node], torch.tensor([float(me.rank)], requires_grad=True)
-    with scripted({0: "host"}):
-        run = Run(me).train(2)
-        assert (horovod.rank(), horovod.size()) == (ranks.index(me.rank), len(ranks))
-        assert horovod.allreduce(own) == sum(ranks) / len(ranks)
-        assert horovod.allgather_object(me.rank) == [*ranks]
-        assert horovod.broadcast_object(me.rank) == ranks[0]
-        if me.node:  # No other node takes part.
-            parts, _ = horovod.alltoall(torch.full((3,), me.rank), torch.IntTensor([1, 2]))
-            assert parts.tolist() == sorted([*ranks] * me.rank)
-        last = horovod.broadcast(own, len(ranks) - 1)
-        last.backward()
-        assert (last.item(), own.grad.item()) == (ranks[-1], me.rank == ranks[-1])
-        assert all(run.train(2).by_host)
-    assert run.error < 1e-6
-
-
-@on_ranks([Job(2)])
-def test_a_horovod_that_lacks_ranks_is_an_error(me: Rank) -> None:
-    with scripted({1: "host"}):
-        run = Run(me).train(2)
-        session.current().host_spans["torch"]._restart(False)
-        with pytest.raises(ConfigError, match="gradients of all 2 ranks, but has 1"):
+@on_ranks([Job(2), UNEQUAL])
+def test_horovod_never_restarts_and_its_own_calls_see_all_ranks(me: Rank) -> None:
+    basics = horovod.mpi_ops._basics
+    stops = mock.patch.object(basics, "shutdown", side_effect=AssertionError)
+    with scripted({0: "host", 2: "gossip", 4: "host"}), stops:
+        run = Run(me)
+        for _ in range(6):
             run.train(1)
+            assert (horovod.rank(), horovod.size()) == (me.rank, me.size)
+            assert horovod.allreduce(torch.ones(1), name="direct", op=hvd.Sum) == me.size
+    assert run.by_host[-1]
 
 
-@on_ranks([Job(2), UNEQUAL, Job(3, "world", 2)])
+@on_ranks([Job(2), UNEQUAL, Job(4, "auto", 2)])
 def test_ranks_that_have_joined_count_as_zeros(me: Rank) -> None:
-    steps = [7, 3, 5][: me.size]
+    steps = [7, 3, 5, 3][: me.size]
     with scripted({1: "allreduce", 4: "host"}), warned(me):
         run = Run(me, sparse=True)
         for step in range(steps[me.rank]):
@@ -300,15 +244,12 @@ def test_two_optimizers_of_one_backward_change_in_different_rounds(me: Rank) -> 
     with scripted({1: "host", 4: "allreduce"}):
         older, younger = Run(me).train(2), Run(me, op=hvd.Sum)
         older.optimizer.zero_grad()
-        spans = []
         for step in range(6):
             (older.model(step + 2, me.rank) + younger.model(step, me.rank)).backward()
             for run, number in ((older, step + 2), (younger, step)):
                 run.optimizer.step()
                 run.optimizer.zero_grad()
                 run.step_control(number, range(me.size))
-            spans.append(spans_all_ranks())
-    assert spans == [True] * 3 + [False] * 3
     assert max(older.error, younger.error) < 1e-6
 
 
@@ -356,31 +297,75 @@ def test_it_cannot_serve_an_emulated_link(me: Rank) -> None:
     assert run.error < 1e-6
 
 
-def test_on_a_gpu_the_wait_is_that_of_the_last_complete_step() -> None:
-    marks, reached = iter([0, 5, 20, 27, 40, 49]), [0]
+class Gpu:
+    """A clock for a GPU whose host runs ahead; it waits only when an event is synchronized."""
 
-    def here(work):
-        at = next(marks)
-        stamp = SimpleNamespace(at=at, elapsed_time=lambda end: end.at - at)
-        return Event(lambda: at <= reached[0], pytest.fail, [work()], stamp)
+    def __init__(self):
+        self.device, self.queued_until, self.reached, self.waits = None, 0.0, 0.0, 0
 
-    device, wait, found = torch.device("cuda", 0), HostWait(), []
-    with mock.patch.object(cuda, "streams_of", lambda d: SimpleNamespace(device=d, here=here)):
-        for milliseconds in (0, 10, 50):
-            reached[0] = milliseconds
-            wait.start(device)
-            found.append(wait.stop())
-    assert found == [None, 0.005, 0.009]
+    def here(self, work):
+        at = self.queued_until
+
+        def synchronize():
+            self.reached, self.waits = at, self.waits + 1
+
+        stamp = SimpleNamespace(at=at, elapsed_time=lambda end: 1000 * (end.at - at))
+        return Event(lambda: at <= self.reached, synchronize, [work()], stamp)
+
+
+@on_ranks([Job(2)])
+def test_on_a_gpu_each_step_has_its_own_wait_and_only_a_review_blocks_the_host(me: Rank) -> None:
+    """Each step computes for 1 s and waits for 0.15 s. The first also starts NCCL, for 3 s."""
+    gpu, reviews, start, stop = Gpu(), [], HostWait.start, HostWait.stop
+
+    def end_backward(wait, device):
+        gpu.queued_until += 1.0
+        with mock.patch.object(cuda, "streams_of", return_value=gpu):
+            gpu.device = device
+            start(wait, device)
+
+    def end_average(wait):
+        gpu.queued_until += 0.15 if run.by_host else 3.15
+        return stop(wait)
+
+    def keep_baseline(state, review):
+        reviews.append(review.steps)
+        return policy.postponed(state)
+
+    with (
+        mock.patch.multiple(HostWait, start=end_backward, stop=end_average),
+        mock.patch.object(policy, "update", keep_baseline),
+    ):
+        run = Run(me)
+        run.train(2)
+        assert gpu.waits == 0
+        run.train(1)
+    (steps,) = reviews
+    assert (steps.timed, steps.compute, steps.step) == pytest.approx((2, 1.0, 1.15))
+
+
+@on_ranks([Job(2)])
+def test_nccl_starts_when_the_optimizer_is_wrapped_and_its_failure_names_a_remedy(me: Rank) -> None:
+    start_nccl, cpu = host_library._start_nccl, torch.device("cpu")
+    model = Run(me).gossip._model
+    start_nccl(model, model.host.all_ranks, cpu)
+    failure = HorovodInternalError("ncclCommInitRank failed: unhandled system error")
+    with (
+        mock.patch.object(horovod, "allreduce_async_", side_effect=failure),
+        pytest.raises(ConfigError, match=r"unhandled system error.*NCCL_SOCKET_IFNAME"),
+    ):
+        start_nccl(model, model.host.all_ranks, cpu)
 
 
 @on_ranks([Job(2)], bare=True)
-def test_no_restart_overwrites_a_timeline(me: Rank) -> None:
+def test_one_timeline_has_the_gradients_and_the_scripts_operations(me: Rank) -> None:
     path = Path(me.gather(me.new_store_url().removeprefix("file://"))[0])
     with mock.patch.dict(os.environ, HOROVOD_TIMELINE=f"{path}"), scripted({1: "host"}):
         hvd.init(node_size=1)
         Run(me).train(3)
+        hvd.allreduce(torch.ones(1), name="a_metric")
         hvd.shutdown()
     me.settle()
-    written = {one.name.removeprefix(path.name): one for one in path.parent.glob(f"{path.name}*")}
-    assert written.keys() == {"", ".node1", ".restart1"}
-    assert "ALLREDUCE" in written[".restart1"].read_text()
+    assert [*path.parent.glob(f"{path.name}*")] == [path]
+    assert "gossip_hvd." in path.read_text()
+    assert "a_metric" in path.read_text()

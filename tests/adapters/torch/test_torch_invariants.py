@@ -21,7 +21,7 @@ from gossip_hvd.torch.core.step.predicted_step import _square, host_norms
 
 pytestmark = pytest.mark.large_model
 
-ONE_NODE, TWO_NODES, UNEVEN = Job(2, "node", 2), Job(2), Job(3, "node", 2)
+ONE_NODE, TWO_NODES, UNEVEN = Job(2, "auto", 2), Job(2), Job(3, "auto", 2)
 hooks = needs("torch", "2.1", "hooks that follow the accumulation")
 
 
@@ -141,7 +141,7 @@ def test_a_gradient_whose_values_arrive_after_its_hook_is_awaited(me: Rank) -> N
     require_mean_gradients(me, model, wrapped(model, lr=1e-3, method="allreduce"))
 
 
-@pytest.mark.extended(except_rows="2x1-node")
+@pytest.mark.extended(except_rows="2x1-auto")
 @on_ranks([ONE_NODE, TWO_NODES])
 def test_a_gradient_that_changes_for_the_first_time_is_right_or_an_error(me: Rank) -> None:
     model = Recurrent()
@@ -227,7 +227,7 @@ def test_that_broadcast_changes_neither_equal_starts_nor_loaded_weights(me: Rank
             train(me, model, optimizer, 2)
 
 
-@pytest.mark.extended(except_rows="3x2-node")
+@pytest.mark.extended(except_rows="3x2-auto")
 @on_ranks([TWO_NODES, UNEVEN])
 def test_different_starting_weights_are_named(me: Rank) -> None:
     last, began = me.rank == me.size - 1, "began training with different weights"

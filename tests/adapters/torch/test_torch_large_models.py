@@ -68,7 +68,7 @@ def large_model(rank):
 
 
 @pytest.mark.extended
-@on_ranks([Job(2), Job(2, "world")])
+@on_ranks([Job(2, "node"), Job(2, "world")])
 def test_a_broadcast_allocates_only_pieces(me: Rank) -> None:
     expected = large_model(1).state_dict()
     for broadcast in (
@@ -198,7 +198,7 @@ def test_lightning_sends_no_scales_of_a_quantized_base(strict):
         machine(1, 2.0)[1].load(sent)
 
 
-@on_ranks([Job(2), Job(2, "node", 2)])
+@on_ranks([Job(2), Job(2, "auto", 2)])
 def test_placement_is_compared_inside_a_node_only(me: Rank) -> None:
     placed = [torch.ones(1), torch.ones(1, device="meta" if me.rank else "cpu")]
     current = session.current()

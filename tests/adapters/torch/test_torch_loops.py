@@ -79,7 +79,7 @@ def check(me: Rank, file: str, late: bool = False) -> None:
     assert not wrong, "\n".join(f"--- {name}\n{what}" for name, what in wrong.items())
 
 
-NODES = [Job(2), Job(3), Job(4, "node", 2)]
+NODES = [Job(2), Job(3), Job(4, "auto", 2)]
 """Two nodes of one rank, three nodes, and two nodes of two ranks."""
 
 
@@ -95,7 +95,7 @@ def test_loops_with_autograd(me: Rank) -> None:
     check(me, "loops_autograd")
 
 
-@on_ranks([Job(3, "node", 2)])
+@on_ranks([Job(3, "auto", 2)])
 def test_uneven_nodes_scale_every_gradient_once(me: Rank) -> None:
     scale = 2 * len(me.nodes[me.node]) / 3
     inside, outside = (torch.nn.Parameter(torch.ones(2)) for _ in range(2))
@@ -157,7 +157,7 @@ def test_two_parameters_in_one_memory_are_refused_when_wrapped(me: Rank) -> None
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x1-node")
+@pytest.mark.release(except_rows="3x1-auto")
 @on_ranks(NODES)
 def test_loops_that_change_gradients_after_backward(me: Rank) -> None:
     check(me, "loops_gradients")
@@ -165,7 +165,7 @@ def test_loops_that_change_gradients_after_backward(me: Rank) -> None:
 
 @pytest.mark.release
 @pytest.mark.slow
-@on_ranks([Job(2), Job(2, "node", 2)])
+@on_ranks([Job(2), Job(2, "auto", 2)])
 def test_loops_with_the_compiler(me: Rank) -> None:
     check(me, "loops_compiler")
     if len(me.nodes) == 2:
@@ -199,7 +199,7 @@ def test_gradients_and_models_with_an_exchange_in_flight(me: Rank) -> None:
     check(me, "loops_modules", late=True)
 
 
-@on_ranks([Job(2), Job(4, "node", 2)])
+@on_ranks([Job(2), Job(4, "auto", 2)])
 def test_a_step_inside_backward_is_refused(me: Rank) -> None:
     """Gradients are not averaged yet there, so the ranks of a node would get different weights."""
     model = torch.nn.Linear(3, 2)

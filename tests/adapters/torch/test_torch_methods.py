@@ -58,7 +58,7 @@ def test_ranks_of_a_node_hold_the_same_bits(me: Rank) -> None:
         assert len(set(rounds)) == 1, (options, rounds)
 
 
-@pytest.mark.release(except_rows="3x1-node|4x2")
+@pytest.mark.release(except_rows="3x1-auto|4x2")
 @on_ranks([*PAIRS, Job(3), *UNEVEN[:2], *soak_only(UNEVEN[2])])
 def test_mixing_keeps_the_mean_and_contracts(me: Rank) -> None:
     for options in me.in_this_scope(VARIANTS):
@@ -115,7 +115,7 @@ def test_two_nodes_reach_the_exact_mean(me: Rank) -> None:
 
 
 @pytest.mark.extended(except_rows="4x2-node")
-@on_ranks([Job(1), *PAIRS, Job(5, "node", 3)])
+@on_ranks([Job(1), *PAIRS, Job(5, "auto", 3)])
 def test_training_equals_the_reference(me: Rank) -> None:
     uneven = len({len(ranks) for ranks in me.nodes}) > 1
     assert_as_academic(me, steps=6, methods=["allreduce"] if uneven else ["allreduce", "crossover"])
@@ -157,8 +157,8 @@ def outcome(
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node")
-@on_ranks([Job(2), Job(4, "node", 2), Job(3, "node", 2)], bare=True)
+@pytest.mark.release(except_rows="3x2-auto")
+@on_ranks([Job(2), Job(4, "auto", 2), Job(3, "auto", 2)], bare=True)
 def test_allreduce_equals_horovods_own_optimizer(me: Rank) -> None:
     for dtype, close in in_turn([(torch.float32, 3e-6), (torch.float64, 1e-13)], me.size > 2):
         expected = horovods(me, dtype, steps=50)
@@ -194,14 +194,14 @@ SIMULATED = tuple(
 )
 
 
-@pytest.mark.extended(except_rows="3x1-node")
-@pytest.mark.release(except_rows="3x1-node|3x2")
+@pytest.mark.extended(except_rows="3x1-auto")
+@pytest.mark.release(except_rows="3x1-auto|3x2")
 @pytest.mark.slow
 @on_ranks(
     [
         Job(2),
         Job(3),
-        Job(4, "node", 2),
+        Job(4, "auto", 2),
         Job(4, "world", 2),
         UNEVEN[0],
     ]
@@ -322,9 +322,9 @@ def test_bytes_are_counted_and_every_rank_sends_its_share(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node")
+@pytest.mark.release(except_rows="3x2-auto")
 @needs("torch", "2.3", "a GradScaler for the CPU")
-@on_ranks([Job(1), *BOTH_SCOPES, Job(3, "node", 2)])
+@on_ranks([Job(1), *BOTH_SCOPES, Job(3, "auto", 2)])
 def test_an_infinity_on_one_rank_makes_its_node_skip_the_step_and_no_rank_hangs(me: Rank) -> None:
     cases = [
         (zero, options)

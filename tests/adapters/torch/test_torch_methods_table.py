@@ -137,7 +137,9 @@ SITES = Job(3, sites="1;0,2")
 
 @pytest.mark.extended(except_rows="3x1-node]")
 @pytest.mark.release(except_rows="3x1-node]|4x2")
-@on_ranks([Job(1), Job(2), Job(2, "world"), Job(3), Job(4, "node", 2), SITES])
+@on_ranks(
+    [Job(1, "node"), Job(2, "node"), Job(2, "world"), Job(3, "node"), Job(4, "node", 2), SITES]
+)
 def test_every_method_trains_as_in_the_simulator(me: Rank) -> None:
     nodes = len(me.nodes)
     task = Quadratic.draw(nodes, 1.0)
@@ -161,7 +163,7 @@ def test_every_method_trains_as_in_the_simulator(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@on_ranks([Job(2), Job(2, "world")])
+@on_ranks([Job(2, "node"), Job(2, "world")])
 def test_decentralized_is_allreduce_at_first_and_then_stays_near_it(me: Rank) -> None:
     def path(dtype: torch.dtype = torch.float32, **options: str) -> Any:
         weight, seen = torch.nn.Parameter(torch.zeros(8, dtype=dtype)), []
@@ -185,7 +187,7 @@ def test_decentralized_is_allreduce_at_first_and_then_stays_near_it(me: Rank) ->
 
 @pytest.mark.extended(except_rows="4x2-node")
 @needs("torch", "2.3", "a GradScaler for the CPU")
-@on_ranks([Job(2), Job(2, "world"), Job(4, "node", 2)])
+@on_ranks([Job(2, "node"), Job(2, "world"), Job(4, "node", 2)])
 def test_accurate_sums_and_skips_an_overflow_as_allreduce_does(me: Rank) -> None:
     def end(**options: Any) -> Any:
         weight, scaler = torch.nn.Parameter(torch.zeros(100)), torch.amp.GradScaler("cpu")

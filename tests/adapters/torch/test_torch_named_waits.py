@@ -77,7 +77,11 @@ CASES = {
         ),
         ranks=2,
         code=1,
-        says=(*DEADLOCK, "rank 0 waits for allreduce", "at: average_parameters"),
+        says=(
+            *DEADLOCK,
+            "waits for ranks [1] to allreduce",
+            "at: average_parameters",
+        ),
     ),
     "a rank stops early in scope world": Case(
         "hvd.shutdown()\nhvd.init(node_size=1, horovod_scope='world')"

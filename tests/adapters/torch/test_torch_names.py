@@ -17,8 +17,8 @@ from ranks import Job, on_ranks
 
 import gossip_hvd.torch as hvd
 
-MANY = [Job(1), Job(1, "world"), Job(2), Job(4, "node", 2), Job(4, "world", 2)]
-NODES = [Job(1), Job(2), Job(4, "node", 2)]
+MANY = [Job(1, "node"), Job(1, "world"), Job(2, "node"), Job(4, "node", 2), Job(4, "world", 2)]
+NODES = [Job(1), Job(2), Job(4, "auto", 2)]
 HOROVODS = (
     torch.uint8,
     torch.int8,
@@ -274,7 +274,7 @@ def test_operations_are_matched_by_name_in_any_order(me: Rank) -> None:
         assert hvd.synchronize(handle) is None
 
 
-@on_ranks([Job(2), Job(4, "node", 2), Job(4, "world", 2)])
+@on_ranks([Job(2, "node"), Job(4, "node", 2), Job(4, "world", 2)])
 def test_operations_are_asynchronous(me: Rank) -> None:
     for late in (0, me.size - 1):  # That rank begins only when the others' calls have returned.
         if me.rank == late:
@@ -292,7 +292,7 @@ def test_operations_are_asynchronous(me: Rank) -> None:
     assert hvd.synchronize(handle).tolist() == [me.size] * 2
 
 
-@on_ranks([Job(2), Job(4, "node", 2), Job(4, "world", 2)])
+@on_ranks([Job(2, "node"), Job(4, "node", 2), Job(4, "world", 2)])
 def test_a_mismatch_is_an_error_on_every_rank_and_nothing_hangs(me: Rank) -> None:
     odd = me.rank == me.size - 1
     mismatches = [
@@ -333,7 +333,7 @@ def test_a_mismatch_is_an_error_on_every_rank_and_nothing_hangs(me: Rank) -> Non
         hvd.allreduce(torch.ones(1), op=hvd.Adasum)
 
 
-@on_ranks([Job(2), Job(4, "node", 2)])
+@on_ranks([Job(2, "node"), Job(4, "node", 2)])
 def test_an_operation_that_one_rank_never_calls_is_named(me: Rank) -> None:
     from gossip_hvd.job import session
 
@@ -361,7 +361,7 @@ def test_means_of_whole_numbers_lose_their_fraction(me: Rank) -> None:
         assert hvd.allreduce(mine, op=hvd.Average).tolist() == expected.tolist()
 
 
-@on_ranks([Job(2), Job(4, "node", 2), Job(4, "world", 2)])
+@on_ranks([Job(2, "node"), Job(4, "node", 2), Job(4, "world", 2)])
 def test_arguments_that_horovod_refuses_with_a_value_error(me: Rank) -> None:
     if me.rank == 0:
         first = hvd.allreduce_async(torch.ones(1), name="twice")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import gc
+import itertools
 import json
 import os
 import shutil
@@ -27,8 +28,8 @@ from gossip_hvd.job.environment import FILES
 
 pytestmark = pytest.mark.large_model
 
-MANY = [Job(1), Job(1, "world"), Job(2), Job(4, "node", 2), Job(4, "world", 2)]
-FOUR = [Job(4, "node", 2), Job(4, "node", 1)]
+MANY = [Job(1, "node"), Job(1, "world"), Job(2, "node"), Job(4, "node", 2), Job(4, "world", 2)]
+FOUR = [Job(4, "auto", 2), Job(4, "auto", 1)]
 
 
 @on_ranks(FOUR)
@@ -103,7 +104,7 @@ def test_barrier_fails_with_horovods_error(me: Rank) -> None:
             other.wait()
 
 
-@on_ranks([Job(2)])
+@on_ranks([Job(2, "node")])
 def test_join_fails_with_horovods_error(me: Rank) -> None:
     for _ in range(me.rank * (TAIL + 1)):
         session.current().operations.step("a model")
@@ -135,12 +136,12 @@ def uneven(me: Rank, **options: Any) -> tuple[torch.Tensor, int, int]:
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node")
+@pytest.mark.release(except_rows="3x2-auto")
 @on_ranks(
     [
         Job(2),
         Job(4),
-        Job(3, "node", 2),
+        Job(3, "auto", 2),
         Job(4, "world", 2),
         *soak_only(Job(4, "node", 2), Job(3, "world", 2)),
     ]
@@ -161,7 +162,7 @@ def test_nodes_and_their_peers_continue_with_uneven_data(me: Rank) -> None:
 
 
 @on_ranks([Job(4, "world", 2)])
-def test_join_refuses_to_follow_optimizers_of_both_kinds(me: Rank) -> None:
+def test_join_follows_gossip_beside_horovods_own_all_reduce(me: Rank) -> None:
     models = [torch.nn.Linear(2, 2) for _ in range(2)]
     kept = [
         hvd.DistributedOptimizer(
@@ -169,12 +170,20 @@ def test_join_refuses_to_follow_optimizers_of_both_kinds(me: Rank) -> None:
         )
         for model, method in zip(models, ("crossover", "allreduce"), strict=True)
     ]
-    with pytest.raises(hvd.ConfigError, match="cannot follow both"):
-        hvd.join()
-    del kept
+    for model in models:
+        torch.nn.init.zeros_(model.bias)
+    for _ in range(3 if me.rank else 5):
+        for model, optimizer in zip(models, kept, strict=True):
+            optimizer.zero_grad()
+            model(torch.ones(2)).sum().backward()
+            optimizer.step()
+    assert hvd.join() == 0
+    hvd.average_parameters(models[0])
+    for model in models:
+        assert model.bias.tolist() == pytest.approx([-0.1 * (3 + 2 / me.size)] * 2)
 
 
-@on_ranks([Job(2), Job(4, "world", 2)])
+@on_ranks([Job(2, "node"), Job(4, "world", 2)])
 def test_models_without_references_are_deleted(me: Rank) -> None:
     for options in METHODS:
         model = torch.nn.Linear(2, 2)
@@ -206,18 +215,19 @@ def test_a_followed_step_has_a_gradient_of_zero(me: Rank) -> None:
     assert model.weight.item() == -1.5
 
 
-NODE_LAYERS = [Job(2, "node", 2), Job(4, "node", 2), Job(4, "world", 2), Job(2)]
+NODE_LAYERS = [Job(2, "node", 2), Job(4, "node", 2), Job(4, "world", 2), Job(2, "node")]
 
 
 @on_ranks(NODE_LAYERS)
-def test_sync_batch_norm_is_batch_norm_of_the_nodes_batch(me: Rank) -> None:
-    ranks = me.nodes[me.node]
-    for shape, dtype in (((3,), torch.float64), ((3, 2, 2), torch.float32)):
+def test_sync_batch_norm_is_batch_norm_of_the_batch_of_all_ranks_or_of_the_node(me: Rank) -> None:
+    spans = ((range(me.size), {}), (me.nodes[me.node], {"process_set": None}))
+    inputs = (((3,), torch.float64), ((3, 2, 2), torch.float32))
+    for (ranks, how), (shape, dtype) in itertools.product(spans, inputs):
         torch.manual_seed(0)
         batches = [torch.randn(2 + rank, *shape, dtype=dtype) * 3 + 100 for rank in range(me.size)]
         plain = (torch.nn.BatchNorm1d if len(shape) == 1 else torch.nn.BatchNorm2d)(3).to(dtype)
         torch.nn.init.uniform_(plain.weight)
-        ours = hvd.SyncBatchNorm(3).to(dtype)
+        ours = hvd.SyncBatchNorm(3, **how).to(dtype)
         ours.load_state_dict(copy.deepcopy(plain.state_dict()))
         whole = torch.cat([batches[rank] for rank in ranks]).requires_grad_()
         mine = batches[me.rank].clone().requires_grad_()

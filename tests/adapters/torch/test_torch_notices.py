@@ -131,8 +131,8 @@ QUIET: tuple[Callable[[Rank], None], ...] = (
 WARNED: tuple[Callable[[Rank], None], ...] = (dropped, the_second)
 
 
-@pytest.mark.extended(except_rows="2x1-node")
-@on_ranks([Job(2), Job(2, "node", 2)], bare=True)
+@pytest.mark.extended(except_rows="2x1-auto")
+@on_ranks([Job(2), Job(2, "auto", 2)], bare=True)
 def test_rank_0_says_once_that_replicas_were_never_merged(me: Rank) -> None:
     for program in (*QUIET, *WARNED):
         with logged() as lines:
@@ -191,7 +191,7 @@ def test_a_save_of_one_replica_is_named_also_if_a_merge_follows(me: Rank) -> Non
             assert ((level, text) in during_training) == bool(more_steps)
 
 
-@on_ranks([Job(2), Job(2, "node", 2)], bare=True)
+@on_ranks([Job(2), Job(2, "auto", 2)], bare=True)
 def test_rank_0_says_in_one_short_line_what_trains_and_how(me: Rank) -> None:
     for options in ({}, {"method": "crossover", "timing": "awc"}):
         with logged() as lines:

@@ -22,7 +22,7 @@ from gossip_hvd.torch.core.step import parameters
 
 pytestmark = pytest.mark.large_model
 
-JOBS = [Job(2), Job(3, "node", 2)]
+JOBS = [Job(2), Job(3, "auto", 2)]
 
 
 def layers() -> Any:
@@ -157,7 +157,7 @@ def test_a_bias_of_minus_infinity_stays_on_every_wire(me: Rank) -> None:
             assert vector(model)[:-1].isfinite().all(), (timing, wire)
 
 
-@on_ranks([Job(2), Job(2, "world")])
+@on_ranks([Job(2, "node"), Job(2, "world")])
 def test_a_buffer_of_expand_is_broadcast_and_averaged(me: Rank) -> None:
     model, eyes = layers(), torch.eye(3).expand(4, 3, 3)
     model.register_buffer("running", (torch.eye(3) * me.rank).expand(4, 3, 3))

@@ -70,7 +70,7 @@ def at_first_wait(call):
     assert not calls, "nothing has waited"
 
 
-@on_ranks([Job(2), Job(4, "node", 2)])
+@on_ranks([Job(2), Job(4, "auto", 2)])
 def test_torch_profiler_shows_the_parts_of_a_step(me):
     step = warmed_up(progress="hooks")  # The profiler would not see what a thread predicts.
     with torch.autograd.profiler.profile() as profile:

@@ -78,7 +78,7 @@ def test_decay_follows_the_rate_also_after_a_checkpoint() -> None:
     assert (group["lr"], group["weight_decay"]) == (8.0 * factors[6], 0.5 * factors[6])
 
 
-@on_ranks([Job(2), Job(4, "node", 2)])
+@on_ranks([Job(2), Job(4, "auto", 2)])
 def test_lars_works_with_gossip_and_is_refused_by_methods_that_do_not_know_it(me: Rank) -> None:
     model = mlp(torch.float32)
     optimizer = hvd.DistributedOptimizer(

@@ -39,9 +39,8 @@ def verdicts(tmp_path_factory: pytest.TempPathFactory) -> Verdicts:
     def run(shape: str, phase: str, of: str) -> None:
         ranks, node_size = SHAPES[shape]
         cold = phase == "resume" and node_size == 1  # with other hashes than the job that saved
-        idle = {"HOROVOD_CYCLE_TIME": "20"} if node_size == 1 else {}
         arguments = phase, str(folders[of]), str(node_size)
-        outcome = launch(PROGRAM, ranks, *arguments, limit=300, cold=cold, environ=idle)
+        outcome = launch(PROGRAM, ranks, *arguments, limit=300, cold=cold)
         # The job kills itself at the end of phase ``save``.
         assert (outcome.code == 0) == (phase != "save"), outcome.text
         assert not outcome.left

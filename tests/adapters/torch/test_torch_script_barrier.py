@@ -48,7 +48,7 @@ def test_a_loss_that_is_averaged_in_every_step_is_named(me: Rank) -> None:
         train(me, log, timing="delayed")  # It is said once in a job.
 
 
-@on_ranks([Job(2), Job(2, "world")])
+@on_ranks([Job(2, "node"), Job(2, "world")])
 def test_every_operation_over_all_ranks_is_counted_at_its_line(me: Rank) -> None:
     one, totals = torch.ones(2), session.current().service(ScriptCalls).totals
     calls = {

@@ -34,7 +34,7 @@ if has("torch", "2.6"):
 
 fsdp2 = needs("torch", "2.6", "FSDP2")
 log = logging.getLogger("gossip_hvd")
-NODES = [Job(4, "node", 2)]
+NODES = [Job(4, "auto", 2)]
 SGD = partial(torch.optim.SGD, lr=0.02, momentum=0.9)
 ADAM = partial(torch.optim.AdamW, lr=1e-4, eps=1e-4)
 
@@ -508,7 +508,7 @@ def test_a_mesh_with_a_backend_for_each_device(me: Rank):
 
 
 @fsdp2
-@on_ranks([Job(3, "node", 2)])
+@on_ranks([Job(3, "auto", 2)])
 def test_nodes_of_different_sizes_are_refused(me: Rank):
     with pytest.raises(ConfigError, match=r"nodes of \[2, 1\] ranks have different meshes"):
         hvd.node_mesh()

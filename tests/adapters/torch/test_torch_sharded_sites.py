@@ -14,7 +14,7 @@ import gossip_hvd.torch as hvd
 
 pytestmark = [pytest.mark.large_model, pytest.mark.release]
 
-SITES = Job(6, "node", 2, sites="0,1,4,5;2,3")
+SITES = Job(6, "auto", 2, sites="0,1,4,5;2,3")
 """Sites of two machines and of one."""
 
 

@@ -21,7 +21,7 @@ def shard(rank: int, width: int = 3) -> tuple[torch.Tensor, torch.Tensor]:
     return numbers.to(torch.float32)[:, None].repeat(1, width), numbers
 
 
-@pytest.mark.extended(except_rows="3x1-node")
+@pytest.mark.extended(except_rows="3x1-auto")
 @on_ranks([*ALONE, Job(2), Job(3), *BOTH_SCOPES])
 def test_after_p_epochs_every_rank_has_seen_every_sample(me: Rank) -> None:
     # MPI sends 200,000 pixels in several parts, so these transfers take longer.

@@ -149,7 +149,7 @@ def test_with_adam_and_with_sums_every_rank_counts_equally(me: Rank) -> None:
             assert model.weight.item() == pytest.approx(expected, rel=1e-5), (method, op)
 
 
-@pytest.mark.extended(except_rows="4x1-node")
+@pytest.mark.extended(except_rows="4x1-auto")
 @on_ranks([Job(4, sites="3;0,2;1"), SITES[1]])
 def test_broadcasts_and_means_pass_through_the_sites(me: Rank) -> None:
     every = torch.stack([target(rank) for rank in range(me.size)])

@@ -17,7 +17,7 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.analysis.report.report import Report
 from gossip_hvd.analysis.report.run import read_run
 
-JOBS = [Job(2), Job(3), Job(3, "world", 2), Job(4, sites="0,2;1;3")]
+JOBS = [Job(2, "node"), Job(3, "node"), Job(3, "world", 2), Job(4, sites="0,2;1;3")]
 
 
 class Run:

@@ -24,7 +24,7 @@ from gossip_hvd.torch.core.device.tensor_memory import field_of
 
 SHAPES = ((48, 64), (32,), (64, 8, 3, 2))
 OPTIONS = {"recipe": "accurate", "timing": "awc", "bits": 8, "warm_up": 2}
-JOBS = [Job(2), Job(4, "world", 2)]
+JOBS = [Job(2, "node"), Job(4, "world", 2)]
 
 
 def wrapped(**options: Any) -> tuple[Any, Any]:

@@ -98,7 +98,7 @@ def test_a_step_of_161_tensors_makes_at_most_6000_calls(rank: Rank) -> None:
 
 
 @pytest.mark.extended
-@on_ranks([Job(4, "node", 2)])
+@on_ranks([Job(4, "auto", 2)])
 def test_a_rank_looks_up_only_the_tensors_of_its_shard(rank: Rank) -> None:
     model = ThinResNet(3).eval()
     optimizer = distributed(model)
@@ -190,7 +190,7 @@ def test_under_auto_a_finished_segment_leaves_before_its_neighbour(rank: Rank) -
 
 
 @pytest.mark.release
-@on_ranks([Job(2), Job(3, "node", 2), Job(4)])
+@on_ranks([Job(2), Job(3, "auto", 2), Job(4)])
 def test_buckets_change_no_bit_and_span_segments_with_equal_peers(rank: Rank) -> None:
     def train(**options):
         torch.manual_seed(0)
@@ -310,7 +310,7 @@ def reset_one_state(model, optimizer):
 
 
 @pytest.mark.release
-@on_ranks([Job(2), Job(3, "node", 2)])
+@on_ranks([Job(2), Job(3, "auto", 2)])
 def test_tensors_are_checked_once_and_again_when_they_are_replaced(rank: Rank) -> None:
     found = []
     for timing in "backward", "blocking":

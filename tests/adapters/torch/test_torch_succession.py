@@ -77,7 +77,7 @@ def test_a_second_optimizer_trains_as_if_it_were_the_first(me: Rank) -> None:
             check_succession(me, old, options)
 
 
-@on_ranks([Job(3, "node", 2)])
+@on_ranks([Job(3, "auto", 2)])
 def test_an_optimizer_that_is_dropped_is_deleted_at_once(me: Rank) -> None:
     model = mlp()
     optimizer = wrapped(model, sgd(model))
@@ -120,8 +120,8 @@ def test_machines_collect_a_dropped_model_at_different_times() -> None:
     run_cases("dropped_models.py")
 
 
-@pytest.mark.extended(except_rows="3x2-node")
-@on_ranks([Job(3, "node", 2), *BOTH_SCOPES])
+@pytest.mark.extended(except_rows="3x2-auto")
+@on_ranks([Job(3, "auto", 2), *BOTH_SCOPES])
 def test_an_optimizer_keeps_the_parameters_that_the_next_one_does_not_take(me: Rank) -> None:
     model = mlp()
     whole = wrapped(model, torch.optim.SGD(model.parameters(), lr=0.1), num_groups=1)
@@ -218,7 +218,7 @@ class Tied(torch.nn.Module):
 
 
 @pytest.mark.extended
-@on_ranks([Job(1), *BOTH_SCOPES, Job(3, "node", 2)])
+@on_ranks([Job(1), *BOTH_SCOPES, Job(3, "auto", 2)])
 def test_a_parameter_with_two_names_is_reduced_and_sent_once(me: Rank) -> None:
     for options in OPTIONS:
         trained, sent = [], []

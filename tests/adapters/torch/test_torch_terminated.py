@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from unittest import mock
 
+import horovod.torch as horovod
 import pytest
 import torch
 from rank import Rank
@@ -254,7 +255,7 @@ def shared_folder(me):
 
 @pytest.mark.release
 @pytest.mark.slow
-@on_ranks([Job(2), Job(3, "node", 2)], bare=True)
+@on_ranks([Job(2), Job(3, "auto", 2)], bare=True)
 def test_loops_stop_between_iterations_and_resume_to_the_bit(me: Rank) -> None:
     programs = []
     for loop, options, stops in LOOPS if me.size == 2 else LOOPS[3::3]:
@@ -287,10 +288,15 @@ def test_a_real_signal_during_a_forward_pass(me: Rank) -> None:
 
 
 @pytest.mark.slow
-@on_ranks([Job(2), Job(3, "node", 2)], bare=True)
+@on_ranks([Job(2), Job(3, "auto", 2)], bare=True)
 def test_a_rank_that_is_out_of_data_saves_too(me: Rank) -> None:
+    def save():
+        program.save(folder)
+        if me.rank != 1 and session.current().scope == "world":
+            horovod.join()  # Later tests start Horovod again in these processes.
+
     with shared_folder(me) as folder:
-        with terminated(me, lambda: program.save(folder), 4):
+        with terminated(me, save, 4):
             program = Program("a")
             program.total = 2 if me.rank == 1 else 10
             cleared_at_the_end(program)

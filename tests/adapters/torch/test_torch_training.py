@@ -387,7 +387,7 @@ def test_groups_of_gradients(me: Rank) -> None:
         wrapped(model, groups=[[model[0].weight], [model[0].weight]])
 
 
-@on_ranks([Job(2, "node", 2), *TWO_BY_TWO])
+@on_ranks([Job(2, "auto", 2), *TWO_BY_TWO])
 def test_gradients_of_neighbouring_parameters_are_reduced_together(me: Rank) -> None:
     """A group has up to 1 MiB of one dtype. Parameters that a rank does not use come last."""
     lengths = {torch.float64: (10, 10), torch.float32: (10, 300_000, 10, 10)}
@@ -415,7 +415,7 @@ def test_gradients_of_neighbouring_parameters_are_reduced_together(me: Rank) -> 
     assert_nodes_equal(me, model)
 
 
-@on_ranks([Job(2, "node", 2), *TWO_BY_TWO])
+@on_ranks([Job(2, "auto", 2), *TWO_BY_TWO])
 def test_a_reduction_that_fails_is_tried_again_by_the_next_backward(me: Rank) -> None:
     def failing(handle: int) -> None:
         horovod.synchronize(handle)
@@ -533,8 +533,8 @@ class MixedParameters(torch.nn.Module):
 
 
 @pytest.mark.extended
-@pytest.mark.release(except_rows="3x2-node")
-@on_ranks([*FEW, Job(4), Job(3, "node", 2)])
+@pytest.mark.release(except_rows="3x2-auto")
+@on_ranks([*FEW, Job(4), Job(3, "auto", 2)])
 def test_parameters_of_every_kind_in_one_model(me: Rank) -> None:
     def make(model: torch.nn.Module) -> torch.optim.Optimizer:
         return torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
@@ -626,7 +626,7 @@ def test_parameters_that_one_rank_does_not_use(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@on_ranks([*FEW, Job(3, "node", 2)])
+@on_ranks([*FEW, Job(3, "auto", 2)])
 def test_parameters_unfrozen_and_frozen_later(me: Rank) -> None:
     def body(model: Any, optimizer: Any, x: Any, y: Any) -> None:
         optimizer.count = getattr(optimizer, "count", 0) + 1
@@ -691,7 +691,7 @@ def test_several_optimizers(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@on_ranks([Job(1), *TWO_BY_TWO, Job(3, "node", 2)])
+@on_ranks([Job(1), *TWO_BY_TWO, Job(3, "auto", 2)])
 def test_one_backward_for_two_gossiping_optimizers(me: Rank) -> None:
     for options in ({}, {"timing": "awc"}):
         one, two = mlp(), torch.nn.Linear(3, 2).double()
@@ -764,7 +764,7 @@ def test_a_rank_without_a_sparse_gradient(me: Rank) -> None:
     torch.testing.assert_close(vector(models[0]), vector(models[1]), rtol=1e-12, atol=1e-12)
 
 
-@on_ranks([Job(2, "node", 2)])
+@on_ranks([Job(2, "auto", 2)])
 def test_a_sparse_gradient_in_a_group_is_refused(me: Rank) -> None:
     model = torch.nn.ModuleList([Words(), Words()])
     optimizer = wrapped(model, torch.optim.SGD(model.parameters(), lr=0.5), groups=1)

@@ -94,7 +94,7 @@ def test_a_rank_that_never_has_data_joins_again_at_once(me: Rank) -> None:
 
 
 @needs("torch", "2.3", "a GradScaler for the CPU")
-@on_ranks([Job(2, "node", 2), Job(4, "node", 2)])
+@on_ranks([Job(2, "auto", 2), Job(4, "auto", 2)])
 def test_a_rank_without_data_changes_only_the_mean(me: Rank) -> None:
     """One of two ranks has data: the node's gradient is half of this rank's, and then clipped."""
     lengths = [4, 0, 4, 0]
@@ -140,7 +140,7 @@ def test_the_loss_is_the_mean_over_ranks_that_have_one(me: Rank) -> None:
 
 
 @needs("torch", "2.3", "a GradScaler for the CPU")
-@on_ranks([Job(4, "node", 2), Job(2, "node", 1)])
+@on_ranks([Job(4, "auto", 2), Job(2, "auto", 1)])
 def test_a_node_that_never_has_data_follows_an_adaptive_method(me: Rank) -> None:
     options = {"method": "gossip_aga", "initial": 2, "warm_up": 3}
     lengths = [5, 4, 0, 0] if me.size == 4 else [5, 0]
@@ -153,7 +153,7 @@ def test_a_node_that_never_has_data_follows_an_adaptive_method(me: Rank) -> None
 
 
 @pytest.mark.extended
-@on_ranks([Job(2, "node", 2), Job(3, "node", 3), Job(4, "node", 2)])
+@on_ranks([Job(2, "auto", 2), Job(3, "auto", 3), Job(4, "auto", 2)])
 def test_a_rank_without_data_follows_two_optimizers_of_one_backward(me: Rank) -> None:
     """In any order, with a step left out, and after unfreezing: as if its loss were zero."""
 
@@ -179,7 +179,7 @@ def test_a_rank_without_data_follows_two_optimizers_of_one_backward(me: Rank) ->
 
 
 @pytest.mark.extended
-@on_ranks([Job(2), Job(4, "node", 2)])
+@on_ranks([Job(2), Job(4, "auto", 2)])
 def test_a_rank_joins_after_a_step_that_its_node_has_skipped(me: Rank) -> None:
     """The others wait for its round in their step, in ``zero_grad``, or after their backward."""
 

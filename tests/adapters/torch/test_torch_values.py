@@ -276,7 +276,7 @@ def test_rows_that_are_too_large_for_one_call(me: Rank) -> None:
         group.LARGEST = before
 
 
-@on_ranks(PAIR)
+@on_ranks([Job(2, "node")])
 def test_an_impossible_reduction_is_named_with_the_possible_ones(me: Rank) -> None:
     model = torch.nn.Linear(2, 1)
 

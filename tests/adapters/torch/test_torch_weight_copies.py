@@ -95,8 +95,8 @@ def train(p: Any, optimizer: Any, slope: float, steps: int = 6) -> None:
         optimizer.step()
 
 
-@pytest.mark.extended(except_rows="4x2-node")
-@on_ranks([Job(2), Job(4, "node", 2)])
+@pytest.mark.extended(except_rows="4x2-auto")
+@on_ranks([Job(2), Job(4, "auto", 2)])
 def test_two_nodes_train_as_one_optimizer_with_the_mean_gradient(me: Rank) -> None:
     """The steps are far smaller than bfloat16 can show."""
     for kind, dtype in ((Masters, torch.bfloat16), (ScheduleFree, torch.float32)):
@@ -109,7 +109,7 @@ def test_two_nodes_train_as_one_optimizer_with_the_mean_gradient(me: Rank) -> No
 
 
 @pytest.mark.extended
-@on_ranks([Job(2), Job(3, "node", 2)])
+@on_ranks([Job(2), Job(3, "auto", 2)])
 def test_master_weights_train_as_plain_ones_also_with_uneven_data(me: Rank) -> None:
     methods = ({"method": "sgp"}, {"method": "slowmo", "period": 2})
     for options in ({"timing": "awc"}, {"segments": 3}, *methods):

@@ -32,7 +32,7 @@ def accumulate(model: torch.nn.Module, x: torch.Tensor, y: torch.Tensor, passes:
 
 
 @pytest.mark.extended
-@on_ranks([Job(1), Job(2), *BOTH_SCOPES, Job(2, "node", 2)])
+@on_ranks([Job(1), Job(2), *BOTH_SCOPES, Job(2, "auto", 2)])
 def test_short_windows_are_reduced_too(me: Rank) -> None:
     def body(model: Any, optimizer: Any, x: Any, y: Any) -> None:
         model.steps = getattr(model, "steps", 0) + 1
@@ -81,7 +81,7 @@ def test_steps_that_do_not_synchronize_wait_for_no_rank(me: Rank) -> None:
 
 
 @pytest.mark.extended
-@on_ranks([Job(1), Job(2), *BOTH_SCOPES, Job(2, "node", 2)])
+@on_ranks([Job(1), Job(2), *BOTH_SCOPES, Job(2, "auto", 2)])
 def test_a_closure_may_compute_a_window_a_part_or_its_end(me: Rank) -> None:
     def body(model: Any, optimizer: Any, x: Any, y: Any) -> None:
         model.steps = getattr(model, "steps", 0) + 1
@@ -125,7 +125,7 @@ def test_a_new_window_begins_with_another_length_or_a_loaded_state(me: Rank) -> 
         assert_nodes_equal(me, model)
 
 
-@on_ranks([Job(2, "node", 2)])
+@on_ranks([Job(2, "auto", 2)])
 def test_a_second_sum_of_a_gradient_is_refused_and_training_continues(me: Rank) -> None:
     model = mlp()
     optimizer = wrapped(model, 2, op=hvd.Sum)

@@ -58,6 +58,9 @@ def init_process_group(on_resize: Callable[[], None] | None = None) -> None:
     """
     current = session.current()
     place = current.world.rank, current.world.size
+    # Before the group: NCCL may bind it to that GPU. Without a group Accelerate would make one.
+    if current.world.size > 1:
+        _export(current, {"LOCAL_RANK": current.world.local_rank})
     if not dist.is_initialized():
         hook = sys.excepthook  # PyTorch wraps it to print the rank, which ours does already.
         _start(current)
@@ -73,8 +76,6 @@ def init_process_group(on_resize: Callable[[], None] | None = None) -> None:
             f"rank={name_of('hvd.rank')}() and world_size={name_of('hvd.size')}(), or leave that "
             "call out."
         )
-    if current.world.size > 1:  # Not without a group: then Accelerate would try to make one.
-        _export(current, {"LOCAL_RANK": current.world.local_rank})
     if on_resize is not None and hasattr(dist.group.WORLD, "resize_hooks"):
         dist.group.WORLD.resize_hooks["program"] = on_resize
 

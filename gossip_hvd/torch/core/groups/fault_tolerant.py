@@ -224,7 +224,9 @@ class JobGroup(ProcessGroup):  # type: ignore[misc]
     def _run(self, kind: str, tensor: torch.Tensor, **details: Any) -> Any:
         self._require_own_thread()
         name = f"torch.distributed.{kind}"
-        result = begin(kind, [tensor], name, self._members, **details).synchronize()
+        result = begin(
+            kind, [tensor], name, self._members, prefer_own=True, **details
+        ).synchronize()
         self._follow_resize()
         return result
 

@@ -57,7 +57,7 @@ def start(node_size: int | None, sites: Sites | None, on_node_loss: str | None =
             "Call torch.distributed.init_process_group first, and start the program by torchrun."
         )
     continues = setting("ON_NODE_LOSS", on_node_loss) == "continue"
-    if not setting("MEET") and (continues or setting("SCOPE") != "node"):
+    if not setting("MEET") and (continues or setting("SCOPE") == "world"):
         raise ConfigError(
             "under one torchrun, GOSSIP_HVD_ON_NODE_LOSS and GOSSIP_HVD_SCOPE keep their defaults. "
             "To survive a lost machine, start a torchrun on each, with GOSSIP_HVD_MEET."
@@ -223,6 +223,18 @@ def own_set(sets: Iterable[Sequence[int]], *, for_cpu: bool = True) -> Ranks | N
         for ranks in shared
     ]
     return next((one for one in made if dist.get_rank() in one.ranks), None)
+
+
+def set_of_all_ranks(*, for_cpu: bool, is_first: bool) -> Ranks | None:
+    """Return the set in which an optimizer's gradients are averaged over all ranks; all must call.
+
+    Two groups of NCCL must not run at once, and ``SyncBatchNorm`` uses the default one during
+    backward. So the first optimizer on GPUs shares that, as DDP does.
+    """
+    everyone = range(session.current().world.size)
+    if is_first and not for_cpu and Backend().nccl_built():
+        return Ranks(everyone, dist.group.WORLD)
+    return own_set([everyone], for_cpu=for_cpu)
 
 
 Handle = tuple[Any, Callable[[], Any]]

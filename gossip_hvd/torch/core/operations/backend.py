@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import cache, lru_cache
 from importlib import import_module
@@ -43,6 +44,24 @@ class _Backend:
 
 
 horovod: Any = _Backend()
+
+
+class Pending(ABC):
+    """The handle of an operation that has started; for ``poll`` and ``synchronize``."""
+
+    @abstractmethod
+    def poll(self) -> bool:
+        """Return whether ``synchronize`` returns without waiting."""
+
+    @abstractmethod
+    def synchronize(self) -> Any:
+        """Wait and return the result; a second call returns None, as with Horovod."""
+
+
+@cache
+def has_gpu_operations() -> bool:
+    """Return whether Horovod was built with NCCL, and this machine has a GPU."""
+    return bool(import_module("horovod.torch").nccl_built()) and torch.cuda.is_available()
 
 
 def supports_device(device: torch.device) -> bool:
@@ -86,32 +105,47 @@ def _warn_of_copies() -> None:
     )
 
 
-def watched(handle: int, facts: Callable[[], Facts]) -> Any:
-    """Wait for an operation of Horovod's, with a time limit, which Horovod's own wait lacks.
+def is_done(handle: Any) -> bool:
+    """Return whether an operation is complete, given its ``Pending`` or the backend's handle."""
+    return handle.poll() if isinstance(handle, Pending) else bool(horovod.poll(handle))
+
+
+def result_of(handle: Any) -> Any:
+    """Return the result of such an operation; the backend's own wait has no time limit."""
+    return handle.synchronize() if isinstance(handle, Pending) else horovod.synchronize(handle)
+
+
+def watched(handle: Any, facts: Callable[[], Facts]) -> Any:
+    """Return ``result_of`` an operation, and wait for it under the watchdog.
 
     Args:
-        handle: Horovod's handle.
+        handle: a ``Pending``, or the backend's.
         facts: says who waits for whom; called only if there is something to wait for.
     """
-    if not horovod.poll(handle):
-        began = time.monotonic()
-        spin, pause_part = _polling(session.current().world.local_size)
-        with waiting(facts()) as wait:
-            while not horovod.poll(handle):
-                wait.check()
-                waited = time.monotonic() - began
-                if waited < spin:
-                    os.sched_yield()
-                else:
-                    time.sleep(min(pause_part * waited, LONGEST_PAUSE))
-    return horovod.synchronize(handle)
+    if not (isinstance(handle, Pending) or horovod.poll(handle)):
+        wait_until_done(handle, facts())
+    return result_of(handle)
+
+
+def wait_until_done(handle: Any, facts: Facts, spin: float = SPIN) -> None:
+    """Wait under the watchdog until the operation with this handle of the backend is complete."""
+    began, poll = time.monotonic(), horovod.poll
+    spin, pause_part = _polling(session.current().world.local_size, spin)
+    with waiting(facts) as wait:
+        while not poll(handle):
+            wait.check()
+            waited = time.monotonic() - began
+            if waited < spin:
+                os.sched_yield()
+            else:
+                time.sleep(min(pause_part * waited, LONGEST_PAUSE))
 
 
 @lru_cache
-def _polling(ranks: int) -> tuple[float, float]:
+def _polling(ranks: int, spin: float) -> tuple[float, float]:
     """Return the seconds without sleep and the part for a pause, for so many ranks on this host."""
     is_crowded = ranks > (os.cpu_count() or 1)
-    return (SPIN_IF_CROWDED, PAUSE_PART_IF_CROWDED) if is_crowded else (SPIN, PAUSE_PART)
+    return (SPIN_IF_CROWDED, PAUSE_PART_IF_CROWDED) if is_crowded else (spin, PAUSE_PART)
 
 
 def countable(tensor: torch.Tensor, kind: str, name: object, *, rows: bool = False) -> torch.Tensor:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import horovod.torch as horovod
+import torch
 from horovod.common.exceptions import HorovodInternalError
 
 from gossip_hvd.errors import failing_as
 from gossip_hvd.job import session
+from gossip_hvd.torch.core.operations.handles import begin
 from gossip_hvd.torch.core.operations.process_sets import (
     ProcessSet,
     global_process_set,
-    horovod_set,
+    has_own_operations,
     number_of,
     timed_if_world,
 )
@@ -28,10 +30,11 @@ def barrier(process_set: ProcessSet = global_process_set) -> None:
     Example:
         >>> hvd.barrier()
     """
-    set_of_horovod = horovod_set(process_set)
-    if set_of_horovod is not None:
-        with timed_if_world(process_set):
-            horovod.barrier(set_of_horovod)
+    if not has_own_operations(process_set):  # Horovod's own barrier has no time limit.
+        details = {"op": horovod.Sum, "prescale": 1.0, "postscale": 1.0}
+        begin(
+            "allreduce", [torch.zeros(1, device="cpu")], None, process_set, **details
+        ).synchronize()
         return
     operations = session.current().operations
     with failing_as(HorovodInternalError), timed_if_world(process_set):

@@ -14,7 +14,7 @@ from gossip_hvd.serialization.state_tree import flatten, unflatten
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.operations.handles import begin, synchronize
 from gossip_hvd.torch.core.operations.pieces import batches_to_transfer, pieces
-from gossip_hvd.torch.core.operations.process_sets import horovod_set
+from gossip_hvd.torch.core.operations.process_sets import has_own_operations
 from gossip_hvd.torch.core.operations.shards import broadcast_shards
 from gossip_hvd.torch.core.operations.tensors import SUPPORTED
 from gossip_hvd.torch.core.operations.values import KINDS, TENSORS, on_the_host
@@ -87,7 +87,7 @@ def _encoded(state: Any) -> tuple[bytes, list[torch.Tensor]]:
 
 def broadcast_bytes(data: bytes, root_rank: int, name: str, process_set: Any) -> bytes:
     """Return the root's bytes on every rank; only the root needs to know their length."""
-    how: dict[str, Any] = {"inplace": True, "root": root_rank, "awaited": True}
+    how: dict[str, Any] = {"inplace": True, "root": root_rank, "awaited": True, "prefer_own": True}
     length = torch.tensor([len(data)], dtype=torch.int64, device="cpu")
     synchronize(begin("broadcast", [length], f"{name}.sz", process_set, **how))
     content = torch.zeros(int(length), dtype=torch.uint8, device="cpu")
@@ -101,11 +101,11 @@ def broadcast_tensors(
     tensors: list[torch.Tensor], root_rank: int, name: str, process_set: Any
 ) -> None:
     """Overwrite many dense tensors with those of the root, a batch of pieces at a time."""
-    how: dict[str, Any] = {"inplace": True, "root": root_rank}
+    how: dict[str, Any] = {"inplace": True, "root": root_rank, "prefer_own": True}
     for batch in batches_to_transfer(tensors, f"copying the tensors of rank {root_rank}"):
         # Horovod knows no FP8.
         batch = [one if one.dtype in SUPPORTED else one.view(torch.uint8) for one in batch]
-        if horovod_set(process_set) is None:
+        if has_own_operations(process_set):
             synchronize(begin("broadcast", batch, name, process_set, grouped=True, **how))
             continue
         # Horovod has no grouped broadcast: start all, then wait.

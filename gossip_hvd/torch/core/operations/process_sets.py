@@ -1,11 +1,13 @@
 """Process sets: some ranks that communicate among themselves.
 
-In scope ``world`` they are Horovod's, in scope ``node`` this library's.
+This library's operations know every set that was made from ranks. Horovod knows it too in scope
+``world``, if it was given to ``init``, or if Horovod was started with dynamic process sets.
 """
 
 from __future__ import annotations
 
 import functools
+import os
 from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
@@ -16,15 +18,23 @@ from horovod.common import process_sets as horovods
 from gossip_hvd.collectives.script_calls import ScriptCalls
 from gossip_hvd.errors import ConfigError, OperationError
 from gossip_hvd.job import session
+from gossip_hvd.job.context import Session
 
 WORLD = 0
+
+NOT_HOROVODS = 1 << 16
+"""In scope ``world``, the first ``process_set_id`` of the sets that Horovod does not know."""
+
+
+class _Numbers(dict[tuple[int, ...], int]):
+    """By its ranks, the number by which this library's operations know a process set."""
 
 
 class ProcessSet(horovods.ProcessSet):  # type: ignore[misc]
     """Some ranks that communicate among themselves; pass it as ``process_set`` to operations.
 
-    Register it with ``init(process_sets=[…])`` or ``add_process_set`` before you use it. In scope
-    ``node`` its ranks may be on any nodes, and ``HOROVOD_DYNAMIC_PROCESS_SETS`` is not needed.
+    Register it with ``init(process_sets=[…])`` or ``add_process_set`` before you use it. Its
+    ranks may be on any nodes, and ``HOROVOD_DYNAMIC_PROCESS_SETS`` is not needed.
 
     Args:
         ranks_or_comm: a list of world ranks; in scope ``world`` also an mpi4py communicator.
@@ -69,16 +79,7 @@ class NodeProcessSet(ProcessSet):
 
     def __init__(self, ranks: Iterable[int], set_of_horovod: Any) -> None:
         super().__init__(list(ranks))
-        self.set_of_horovod = set_of_horovod
-
-    @property
-    def process_set_id(self) -> int:
-        """Horovod's number of the set, which a restart of Horovod changes."""
-        return int(self.set_of_horovod.process_set_id)
-
-    @process_set_id.setter
-    def process_set_id(self, _: int | None) -> None:
-        """Do nothing: the node's set is neither added nor removed."""
+        self.set_of_horovod, self.process_set_id = set_of_horovod, set_of_horovod.process_set_id
 
 
 global_process_set = ProcessSet([])
@@ -102,13 +103,23 @@ def timed_if_world(process_set: Any) -> AbstractContextManager[None]:
     return session.current().service(ScriptCalls).timed() if is_timed else nullcontext()
 
 
-def horovod_set(process_set: Any) -> Any:
-    """Horovod's process set for an operation; None if this library does the operation."""
+def horovod_set(current: Session, process_set: Any) -> Any:
+    """Return Horovod's process set of the same ranks; None if Horovod has none."""
     if isinstance(process_set, NodeProcessSet):
         return process_set.set_of_horovod
-    if session.current().scope == "node":
+    if current.scope == "node":
         return None
-    return horovod.global_process_set if is_world(process_set) else process_set
+    if process_set is global_process_set or is_world(process_set):
+        return horovod.global_process_set
+    return process_set if _registered(process_set) < NOT_HOROVODS else None
+
+
+def has_own_operations(process_set: Any) -> bool:
+    """Return whether this library's operations know a process set; equal on all its ranks."""
+    current = session.current()
+    if isinstance(process_set, NodeProcessSet):
+        return current.scope == "world" and current.roster.stays_alone
+    return is_world(process_set) or tuple(process_set.ranks) in current.service(_Numbers)
 
 
 def number_of(process_set: Any) -> int:
@@ -117,9 +128,15 @@ def number_of(process_set: Any) -> int:
     Raises:
         ValueError: for a set that is not registered, or that this rank is not in.
     """
-    if is_world(process_set):
-        return WORLD
-    number = process_set.process_set_id
+    if is_world(process_set) or isinstance(process_set, NodeProcessSet):
+        return WORLD  # A node has operations of this library only if it is the world.
+    _registered(process_set)
+    return session.current().service(_Numbers)[tuple(process_set.ranks)]
+
+
+def _registered(process_set: Any) -> int:
+    """Return the ``process_set_id`` of a set that this rank may use; else raise ValueError."""
+    number: int | None = process_set.process_set_id
     if number is None:
         raise ValueError(
             f"{process_set} has not been registered: pass it to init(process_sets=…) or "
@@ -127,7 +144,7 @@ def number_of(process_set: Any) -> int:
         )
     if session.current().world.rank not in process_set.ranks:
         raise ValueError(f"Process is not part of provided process set: {process_set}.")
-    return int(number)
+    return number
 
 
 def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
@@ -152,35 +169,45 @@ def add_process_set(process_set: ProcessSet | Sequence[int]) -> ProcessSet:
     current = session.current()
     if not isinstance(process_set, horovods.ProcessSet):
         process_set = ProcessSet(process_set)
-    if current.scope == "world":
-        node = _node_set(process_set)
-        if node is None:
-            return horovod.add_process_set(process_set)  # type: ignore[no-any-return]
-        process_set.process_set_id = node.process_set_id
-        return process_set
     if process_set.ranks is None:
         raise NotImplementedError(
             "Dynamically adding process sets defined by an MPI communicator is not implemented. "
             "Please build the process set via a list of ranks."
         )
-    ranks = list(process_set.ranks)
-    if (
-        not ranks
-        or len(set(ranks)) < len(ranks)
-        or not 0 <= ranks[0] <= ranks[-1] < current.world.size
-    ):
-        raise ValueError(f"process set {ranks}: expected different ranks of the world.")
+    number = _add_own(process_set)
+    if current.scope == "node":
+        process_set.process_set_id = number
+    elif (node := _node_set(process_set)) is not None:
+        process_set.process_set_id = node.process_set_id
+    elif _is_dynamic():
+        horovod.add_process_set(process_set)
+    else:
+        process_set.process_set_id = NOT_HOROVODS + number
+    return process_set
+
+
+def _add_own(process_set: Any) -> int:
+    """Make a set known to this library's operations, and return its number; all must call."""
+    current, ranks = session.current(), tuple(process_set.ranks)
+    is_distinct = 0 < len(set(ranks)) == len(ranks)
+    if not (is_distinct and 0 <= ranks[0] <= ranks[-1] < current.world.size):
+        raise ValueError(f"process set {list(ranks)}: expected different ranks of the world.")
     if len(ranks) == current.world.size:
         raise ValueError(f"Attempted to add a duplicate process set: {process_set}")
     try:
-        handle = current.operations.submit("add_process_set", None, ranks=tuple(ranks))
-        process_set.process_set_id = int(handle.wait()[0][0])
+        number = int(current.operations.submit("add_process_set", None, ranks=ranks).wait()[0][0])
     except OperationError as error:
         raise ValueError(str(error)) from error
+    current.service(_Numbers)[ranks] = number
     # In a later job its number would be that of another set.
     unregister = functools.partial(setattr, process_set, "process_set_id", None)
     current.closers[f"process set {ranks}"] = unregister
-    return process_set
+    return number
+
+
+def _is_dynamic() -> bool:
+    """Return whether Horovod can add and remove sets, which costs a collective in each cycle."""
+    return os.environ.get("HOROVOD_DYNAMIC_PROCESS_SETS", "0") not in ("", "0")
 
 
 def remove_process_set(process_set: ProcessSet) -> bool:
@@ -196,16 +223,13 @@ def remove_process_set(process_set: ProcessSet) -> bool:
         >>> hvd.remove_process_set(hvd.global_process_set)  # this one always stays
         False
     """
-    current = session.current()
-    if current.scope == "world":
-        if _node_set(process_set) is None:
-            return bool(horovod.remove_process_set(process_set))
-        process_set.process_set_id = None
-        return True
-    number = process_set.process_set_id
+    current, number = session.current(), process_set.process_set_id
     if not number or isinstance(process_set, NodeProcessSet):
         return False
-    current.operations.submit("remove_process_set", None, process_set=number).wait()
+    if (own := current.service(_Numbers).pop(tuple(process_set.ranks), None)) is not None:
+        current.operations.submit("remove_process_set", None, process_set=own).wait()
+    if current.scope == "world" and _is_dynamic() and _node_set(process_set) is None:
+        return bool(horovod.remove_process_set(process_set))
     process_set.process_set_id = None
     return True
 
@@ -216,12 +240,17 @@ def _node_set(process_set: Any) -> Any:
 
 
 def register(process_sets: Any) -> None:
-    """Register the ``process_sets`` of ``init`` in scope ``node``.
+    """Register the ``process_sets`` of ``init`` with this library's operations.
 
     Raises:
         ConfigError: for anything but process sets of ranks, or ``"dynamic"``.
     """
     if process_sets is None or process_sets == "dynamic":
+        return
+    if session.current().scope == "world":  # Horovod has them already.
+        for one in process_sets:
+            if one.mpi_comm is None and one.process_set_id:
+                _add_own(one)
         return
     for one in process_sets:
         if not isinstance(one, horovods.ProcessSet) or one.ranks is None:

@@ -32,37 +32,46 @@ FOR_HOROVOD = {torch.bfloat16: torch.float32, torch.bool: torch.uint8}
 
 SMALL_INTEGERS = {torch.uint8, torch.int8, torch.int16}
 
+NATIVE = {torch.float16, torch.float32, torch.float64, torch.int32, torch.int64}
+"""The dtypes that Horovod can send and reduce."""
 
-def staged(
-    tensor: torch.Tensor, *, for_horovod: bool = False, reducing: bool = False
-) -> torch.Tensor:
-    """The tensor itself if it can be sent as it is, else a copy that can.
 
-    Args:
-        tensor: any dense tensor.
-        for_horovod: whether Horovod sends it, which accepts the devices that it was built for, but
-            no bfloat16, booleans or complex numbers. Otherwise MPI does, from the host's memory.
-        reducing: whether it is reduced; Horovod reduces no integers of less than 32 bits.
+def staged(tensor: torch.Tensor) -> torch.Tensor:
+    """The tensor itself if MPI can send it as it is, else a copy in host memory.
 
     Raises:
         ValueError: for a dtype or layout that cannot be sent.
     """
+    return _real(tensor).cpu().resolve_neg().contiguous()
+
+
+def staged_for_horovod(tensor: torch.Tensor, reducing: bool) -> torch.Tensor:
+    """The same for Horovod, which accepts the devices that it was built for.
+
+    It knows no bfloat16, booleans or complex numbers, and is ``reducing`` no small integers.
+    """
+    is_plain = tensor.dtype in NATIVE and tensor.layout is torch.strided and tensor.is_cpu
+    if is_plain and tensor.is_contiguous() and not (tensor.requires_grad or tensor.is_neg()):
+        return tensor
+    tensor = on_supported_device(_real(tensor))
+    tensor = tensor.to(FOR_HOROVOD.get(tensor.dtype, tensor.dtype))
+    if reducing and tensor.dtype in SMALL_INTEGERS:
+        tensor = tensor.int()
+    return tensor.resolve_neg().contiguous()
+
+
+def _real(tensor: torch.Tensor) -> torch.Tensor:
+    """The tensor without its history; a complex number becomes a pair."""
     tensor = tensor.detach()
     if tensor.dtype not in SUPPORTED or tensor.layout != torch.strided:
         raise ValueError(f"Tensor type {tensor.type()} is not supported.")
-    if tensor.is_complex():
-        tensor = torch.view_as_real(tensor.resolve_conj())
-    if for_horovod:
-        tensor = on_supported_device(tensor).to(FOR_HOROVOD.get(tensor.dtype, tensor.dtype))
-        if reducing and tensor.dtype in SMALL_INTEGERS:
-            tensor = tensor.int()
-    else:
-        tensor = tensor.cpu()
-    return tensor.resolve_neg().contiguous()
+    return torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor
 
 
 def restored(result: torch.Tensor, like: torch.Tensor) -> torch.Tensor:
     """A result, converted to the dtype and device of the tensor that the caller gave."""
+    if result.dtype is like.dtype and result.is_cpu and like.is_cpu:
+        return result
     if like.is_complex():
         result = torch.view_as_complex(result.contiguous())
     return result.to(device=like.device, dtype=like.dtype)

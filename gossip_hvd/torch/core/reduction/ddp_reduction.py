@@ -160,6 +160,7 @@ class DdpReduction(NodeReduction):
         elif not everywhere and self._process_set is not None:
             how = {"name": name, "op": horovod.Max, "process_set": self._process_set}
             awaited = self._reducers.awaited("find unused parameters")
+            used = self._for_reduction(used)
             watched(horovod.allreduce_async_(used, **how), lambda: awaited)
         for p, is_used in zip(members, used.tolist(), strict=True):
             if not is_used and p.grad is not None and (everywhere or sparse.is_zero(local(p.grad))):

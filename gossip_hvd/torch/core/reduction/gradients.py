@@ -15,7 +15,7 @@ from gossip_hvd.buffer.layout import bucket_starts
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.torch.core.device.cuda import Streams
 from gossip_hvd.torch.core.operations import compat
-from gossip_hvd.torch.core.operations.backend import horovod, watched
+from gossip_hvd.torch.core.operations.backend import horovod, is_done, result_of, watched
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor
 from gossip_hvd.torch.core.reduction import sparse
 
@@ -82,8 +82,8 @@ class Launched:
             return True
         if self._results is None and self.error is None and self._lock.acquire(blocking=False):
             try:
-                if self._results is None and (in_stream or all(map(horovod.poll, self.handles))):
-                    self._results = [*map(horovod.synchronize, self.handles)]
+                if self._results is None and (in_stream or all(map(is_done, self.handles))):
+                    self._results = [*map(result_of, self.handles)]
             except Exception as error:
                 self.error = error
             finally:

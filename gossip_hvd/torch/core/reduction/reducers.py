@@ -76,7 +76,7 @@ class Reducers:
         self._ranks: Sequence[int] = session.node_ranks
         self.process_set = session.process_sets["torch"]
         self._model = model
-        self.all_ranks = model.host.span and model.host.span.all_ranks
+        self.all_ranks = model.host.all_ranks
         summed = op == horovod.Sum
         self._of_node = functools.partial(model.gradient_scale, summed=summed)
         self._fixed = None if model.scale_changes(summed=summed) else self._of_node()
@@ -95,10 +95,12 @@ class Reducers:
         """Begin a reduction or one of its passes; return its method if it spans all ranks."""
         return self._model.host.begin(self._model.present_method)
 
-    @property
-    def host_adds_zeros(self) -> bool:
-        """Whether Horovod's own ``join`` takes part for a rank that is out of data."""
-        return self._session.scope == "world"
+    def may_meet_join(self, process_set: Any) -> bool:
+        """Return whether Horovod's own ``join`` stands in for a rank of a set that has no data.
+
+        It adds zeros to a sum, on the model's device, and refuses all other operations.
+        """
+        return self._session.scope == "world" and process_set is horovod.global_process_set
 
     def scale(self) -> float:
         """What this rank's gradients are multiplied by now; see ``Model.gradient_scale``."""

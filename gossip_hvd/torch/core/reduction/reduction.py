@@ -17,6 +17,7 @@ from typing import Any, Protocol, cast
 import torch
 
 from gossip_hvd.advice import name_of
+from gossip_hvd.buffer.device import DeviceStep
 from gossip_hvd.buffer.layout import MAX_BUCKET, bucket_bytes
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Facts
@@ -78,7 +79,7 @@ class Listener(Protocol):
     def reducing(self) -> None:
         """This rank's part of a reduction is under way; before any wait."""
 
-    def waited_for_host(self, seconds: float) -> None:
+    def waited_for_host(self, seconds: float | DeviceStep) -> None:
         """A reduction over all ranks has ended so long after backward."""
 
     def reduced(self) -> None:
@@ -432,7 +433,7 @@ class NodeReduction:
         if not (replaced or self._averaged.grown):
             return
         dropped = [p for p in members if p.grad is None]
-        # Other nodes may have replaced none, and Horovod may no longer reach them.
+        # Other nodes may have replaced none.
         before = self._host, self._process_set
         self._host, self._process_set = None, self._reducers.process_set
         try:
@@ -476,15 +477,20 @@ class NodeReduction:
             return None
         known = {key: sparse.DENSE + dims for key, dims in self._sparse.items()}
         mine = [known.get(id(p)) or sparse.kind_of(p.grad) for _, p in asked]
-        # NCCL alone may join all ranks of ``torch.distributed``.
-        device = asked[0][1].device if self._host and self.options.as_ddp else "cpu"
-        kinds = on_supported_device(torch.tensor(mine, dtype=torch.int32, device=device))
+        kinds = self._for_reduction(torch.tensor(mine, dtype=torch.int32, device="cpu"))
         how = {"op": hvd.Max, "process_set": self._process_set}
         return (
             asked,
             kinds,
             hvd.allreduce_async_(kinds, name=f"{self._reducers.prefix}.kinds", **how),
         )
+
+    def _for_reduction(self, flags: torch.Tensor) -> torch.Tensor:
+        """Return a few numbers on a device on which the present ranks can reduce them."""
+        # NCCL alone may connect all ranks of ``torch.distributed``.
+        if self._host or self._reducers.may_meet_join(self._process_set):
+            return on_supported_device(flags.to(self._bundles[0].members[0][1].device))
+        return flags
 
     def _learn_kinds(self, asked: list[Named], kinds: torch.Tensor, handle: Any) -> None:
         watched(handle, functools.partial(self._facts, asked))
@@ -533,7 +539,8 @@ class NodeReduction:
         """Hand gradients to Horovod, for this process set; returns its handles."""
         name, tensor = f"{self._reducers.prefix}.{members[0][0]}", prepared[0][0]
         if tensor.is_sparse:
-            return sparse.begin(tensor, name, self._process_set)
+            may_meet_join = self._reducers.may_meet_join(ranks)
+            return sparse.begin(tensor, name, ranks, may_meet_join=may_meet_join)
         # With version counters of their own, so that only the program's writes count as changes.
         tensors = [tensor.data for tensor, _ in prepared]
         how = {**self._arguments, "process_set": ranks}
@@ -550,7 +557,7 @@ class NodeReduction:
     @property
     def _is_joined_in_horovod(self) -> bool:
         """Whether this rank must start no operation over all ranks; it steps with its zeros."""
-        return self._following and self._host is not None and self._reducers.host_adds_zeros
+        return self._following and self._reducers.may_meet_join(self._process_set)
 
     def _prepare(self, member: Named, gradient: torch.Tensor) -> tuple[torch.Tensor, Any]:
         """What Horovod reduces in place for one gradient."""
@@ -571,9 +578,7 @@ class NodeReduction:
     def _gradients(self, members: Sequence[Named]) -> list[torch.Tensor]:
         """Return the gradients, weighed, and sparse where those of the node are."""
         scales, found = self._reducers.scales(), []
-        # Horovod refuses to gather rows while a rank of the process set is in its ``join``.
-        may_meet_join = self._host is not None and self._reducers.host_adds_zeros
-        as_dense = self.options.sparse_as_dense or may_meet_join
+        as_dense = self.options.sparse_as_dense
         for name, parameter in members:
             key, gradient = id(parameter), parameter.grad
             if gradient is None:

@@ -15,18 +15,28 @@ DENSE = 1
 FOR_HOROVOD = {torch.bfloat16: torch.float32}
 
 
-def begin(gradient: torch.Tensor, name: str, process_set: Any) -> tuple[int, int]:
-    """Begin to gather the rows of every rank; returns Horovod's handles of indices and values.
+def begin(
+    gradient: torch.Tensor, name: str, process_set: Any, *, may_meet_join: bool
+) -> tuple[Any, Any]:
+    """Begin to gather the rows of every rank; returns the handles of indices and values.
 
     Args:
         gradient: sparse, in coordinates.
         name: matches ranks.
-        process_set: the node's.
+        process_set: the backend's.
+        may_meet_join: see ``Reducers.may_meet_join``.
     """
     gradient = on_supported_device(gradient.coalesce())
     values = gradient.values()
     values = values.to(FOR_HOROVOD.get(values.dtype, values.dtype))
     indices = gradient.indices().t().contiguous()
+    if may_meet_join:  # Only jobs with Horovod can import this module.
+        from gossip_hvd.torch.core.operations import handles
+
+        return (
+            handles.begin("allgather", [indices], f"{name}.indices", process_set),
+            handles.begin("allgather", [values], f"{name}.values", process_set),
+        )
     larger = countable(max(indices, values, key=torch.numel), "the gradient of", name, rows=True)
     warn_before_gathering(f"the gradient of {name!r}", larger.numel(), len(process_set.ranks))
     return (

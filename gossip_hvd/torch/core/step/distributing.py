@@ -18,6 +18,7 @@ from gossip_hvd.engine.flights.backward import why_it_blocks
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.collector import collector_paused
 from gossip_hvd.job import session
+from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.core.checks.unattached import stop_watching
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
@@ -51,7 +52,7 @@ def distribute(
         method, options, partial(blocks, options.get("timing")), segments
     )
     name = common.typed_name(chosen)
-    _refuse_searches(optimizer, chosen, name, current.scope, len(current.cluster.nodes))
+    _refuse_searches(optimizer, chosen, name, current)
     _refuse_ascent(optimizer, chosen)
     with collector_paused():
         gossip = front(
@@ -162,15 +163,14 @@ def _once(named: Iterable[Named]) -> list[Named]:
 
 
 def _refuse_searches(
-    optimizer: torch.optim.Optimizer, method: Method, name: str, scope: str, nodes: int
+    optimizer: torch.optim.Optimizer, method: Method, name: str, current: Session
 ) -> None:
     """Raise for an optimizer that evaluates its closure as often as it likes in one step.
 
     Each evaluation is a backward, so each owes a round, and nodes would not make equally many.
     """
-    delegated = method.by_horovod and scope == "world"
-    if isinstance(optimizer, torch.optim.LBFGS) and nodes > 1:
-        if delegated or not method.needs.exchanges:
+    if isinstance(optimizer, torch.optim.LBFGS) and len(current.cluster.nodes) > 1:
+        if current.delegates(method) or not method.needs.exchanges:
             return
         working = either(
             horovod="with one node, with method='none', and with method='allreduce' in "

@@ -17,6 +17,7 @@ from gossip_hvd.adapter.replica_repair import repair_replicas
 from gossip_hvd.adapter.subscribers import observe_steps
 from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.buffer.device import DeviceStep
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.session import current
@@ -158,15 +159,16 @@ class Training:
         self.shadows.skip(UNUSED)
         if not self.shadows.following and (others := _undecided()):
             others[min(others)].shadows.word(LATER)
-        if not model.delegated:  # Those steps are Horovod's to follow; not all ranks make them.
+        # Horovod's ``join`` stands in for a rank in a reduction over all ranks, not in a rebuild.
+        if not model.spans_all_ranks or self.parameters.changed:
             self._number = model.session.operations.step(model.key)
         # Before the wait for the node: a rank that trains other parameters sends other gradients.
         self.parameters.rebuild()
         self._reducers.calls.begun += 1
-        if model.method.needs_loss and not self.parameters.resting:
+        if model.method.needs_loss and not (self.parameters.resting or model.spans_all_ranks):
             self.loss.begin()
 
-    def waited_for_host(self, seconds: float) -> None:
+    def waited_for_host(self, seconds: float | DeviceStep) -> None:
         """The host library has averaged over all ranks, and kept the step waiting so long."""
         self.model.engine.tuner.timer.waited_for_host(seconds)
 
@@ -257,6 +259,10 @@ class Training:
 
     def follow(self) -> None:
         """Repeat a step of ranks that still have data, with gradients of zero; see ``join``."""
+        if self.model.spans_all_ranks:  # Only steps with a rebuild are announced.
+            self.model.session.operations.step(self.model.key)
+            self.parameters.rebuild()
+            return
         optimizer, shadows = self.optimizer.found(), self.shadows
         if optimizer is None:
             return
@@ -303,7 +309,7 @@ class Training:
 
     def _synchronize(self) -> None:
         # If a rank of the node has joined, the node takes the leader's step.
-        self.reduction.synchronize(again=self.shadows.leader is None)
+        self.reduction.synchronize(again=self.shadows.leader is None and not self.shadows.following)
 
     def _rates(self) -> list[float]:
         """The learning rate of every field."""
@@ -324,7 +330,7 @@ class Training:
         return job.operations.shadowed(self._number, range(job.world.size))
 
     def _find_leader(self) -> None:
-        if not self.model.delegated:
+        if not self.model.spans_all_ranks:
             overdue = not self._steps.in_step() and self.model.engine.overdue
             self.shadows.find_leader(self._number, overdue)
 

@@ -139,8 +139,7 @@ class Shadows:
             last: its world rank.
             world: the process set of all ranks.
         """
-        if len(self._model.session.cluster.nodes) > 1:
-            self._renew(last, world)
+        self._renew(last, world)
 
     def equalize(self, root: int, members: Any) -> None:
         """Take the weights of one rank; all of its process set must call.
@@ -201,4 +200,4 @@ def _node() -> Any:
 def _begin(kind: str, tensor: torch.Tensor, name: str, members: Any, **details: Any) -> Any:
     from gossip_hvd.torch.core.operations.handles import begin
 
-    return begin(kind, [tensor], name, members, **details)
+    return begin(kind, [tensor], name, members, prefer_own=True, **details)

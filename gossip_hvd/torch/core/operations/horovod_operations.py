@@ -1,0 +1,183 @@
+"""Operations on tensors that Horovod carries out, under this library's watchdog.
+
+Horovod refuses every operation but an all-reduce while a rank is in ``join``, and its errors for
+calls that do not match name no rank. All ranks get such a refusal, so all repeat the operation as
+one of this library, which then has a result or a better error.
+
+A rank provokes that refusal if a gathered result could have more elements than Horovod counts. No
+rank knows the others' sizes, so they could not agree beforehand to do without Horovod.
+"""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import Any
+
+import horovod.torch as horovod
+import torch
+from horovod.common.exceptions import HorovodInternalError
+
+from gossip_hvd.collectives import counting
+from gossip_hvd.collectives.request import HOROVOD_REFUSAL
+from gossip_hvd.failures.waits import Facts, while_waiting
+from gossip_hvd.job import session
+from gossip_hvd.job.context import Session
+from gossip_hvd.torch.core.operations.backend import (
+    Pending,
+    countable,
+    on_supported_device,
+    wait_until_done,
+)
+from gossip_hvd.torch.core.operations.own_operations import Call, OwnOperation
+from gossip_hvd.torch.core.operations.process_sets import has_own_operations, timed_if_world
+from gossip_hvd.torch.core.operations.tensors import staged_for_horovod
+
+GATHERS = ("allgather", "alltoall")
+"""The operations whose tensors may have another size on each rank."""
+
+FUNCTIONS = {
+    ("allreduce", False, False): horovod.allreduce_async,
+    ("allreduce", False, True): horovod.allreduce_async_,
+    ("allreduce", True, False): horovod.grouped_allreduce_async,
+    ("allreduce", True, True): horovod.grouped_allreduce_async_,
+    ("allgather", False, False): horovod.allgather_async,
+    ("allgather", True, False): horovod.grouped_allgather_async,
+    ("alltoall", False, False): horovod.alltoall_async,
+    ("broadcast", False, False): horovod.broadcast_async,
+    ("broadcast", False, True): horovod.broadcast_async_,
+    ("reducescatter", False, False): horovod.reducescatter_async,
+    ("reducescatter", True, False): horovod.grouped_reducescatter_async,
+}
+"""By the kind of an operation, whether it is grouped, and whether it is in place."""
+
+LONG_SPIN = 1.0
+"""Seconds for which a script's own call waits without sleep, as it does under Horovod."""
+
+_under_way: set[HorovodOperation] = set()
+
+
+class HorovodOperation(Pending):
+    """Starts an operation of Horovod's.
+
+    Args:
+        current: the running session.
+        call: the operation.
+        members: Horovod's process set of the ranks that take part.
+    """
+
+    _result: Any = None
+    _error: HorovodInternalError | None = None
+    _repeated: OwnOperation | None = None
+
+    def __init__(self, current: Session, call: Call, members: Any) -> None:
+        is_global = members is horovod.global_process_set
+        self._place = current.operations.count_horovod_request() if is_global else None
+        if call.name is None:
+            # Horovod's own numbers differ between ranks once one rank has made more calls.
+            number = -1 - members.process_set_id
+            call = call._replace(name=current.operations.next_name(call.kind, number))
+            name = f"{call.name}"
+        elif is_global and call.kind in GATHERS:
+            # Horovod would find the name in its cache, and gather from a rank that has joined.
+            name = current.operations.next_name(call.name, -1)
+        else:
+            name = call.name
+        self._call = call
+        # Horovod's thread cannot resize an output that was made in inference mode.
+        with torch.inference_mode(False) if torch.is_inference_mode_enabled() else nullcontext():
+            self._handle: int | None = _start(call, name, members)
+        _under_way.add(self)
+
+    def poll(self) -> bool:
+        """See ``Pending``."""
+        if self._handle is not None and horovod.poll(self._handle):
+            self._collect()
+        return self._handle is None and (self._repeated is None or self._repeated.poll())
+
+    def synchronize(self) -> Any:
+        """See ``Pending``."""
+        if self._handle is not None:
+            if not horovod.poll(self._handle):
+                with timed_if_world(self._call.process_set):
+                    wait_until_done(self._handle, self._facts(), spin=LONG_SPIN)
+            self._collect()
+        if self._repeated is not None:
+            with while_waiting(_poll_all):  # Other ranks may wait for another refused one first.
+                return self._repeated.synchronize()
+        if (error := self._error) is not None:
+            self._error = None
+            raise error
+        result, self._result = self._result, None
+        if result is None:
+            return None
+        results = (result,) if isinstance(result, torch.Tensor) else result
+        if self._call.kind in GATHERS:
+            for one in results:
+                countable(one, f"the result of {self._call.kind}", self._call.name, rows=True)
+        return self._call.deliver(results)
+
+    def _collect(self) -> None:
+        """Take the result of the complete operation, or repeat it if Horovod has refused it."""
+        handle, self._handle = self._handle, None
+        _under_way.discard(self)
+        if self._place is not None:
+            self._place.complete()
+        try:
+            self._result = horovod.synchronize(handle)
+        except HorovodInternalError as error:
+            if HOROVOD_REFUSAL.search(f"{error}") and has_own_operations(self._call.process_set):
+                self._repeated = OwnOperation(self._call)
+            else:
+                self._error = error
+
+    def _facts(self) -> Facts:
+        call, place = self._call, self._place
+        ranks, what = call.process_set.ranks or (), f"{call.kind} {call.name!r}"
+        facts = session.current().waits_for(ranks, what, travels=place is None)
+        return place.added_to(facts) if place else facts
+
+
+def _poll_all() -> None:
+    for operation in [*_under_way]:
+        operation.poll()
+
+
+def _start(call: Call, name: str, members: Any) -> int:
+    """Hand the tensors to Horovod; return its handle."""
+    kind, tensors, _, _, grouped, inplace, details = call
+    sources = [staged_for_horovod(tensor, "op" in details) for tensor in tensors]
+    ranks = len(members.ranks)
+    may_overflow = kind in GATHERS and any(one.numel() * ranks > counting.MOST for one in sources)
+    if may_overflow and has_own_operations(call.process_set):
+        rank = session.current().world.rank
+        sources = [one.new_zeros(ranks, rank + 1, *[1] * (one.dim() - 1)) for one in sources]
+        details = {**details, "splits": None}
+    function, first = FUNCTIONS[kind, grouped, inplace], sources if grouped else sources[0]
+    for source in sources:
+        countable(source, kind, name, rows=kind not in ("allreduce", "broadcast"))
+    if "op" in details:
+        handle = function(
+            first,
+            name=name,
+            op=details["op"],
+            prescale_factor=details["prescale"],
+            postscale_factor=details["postscale"],
+            process_set=members,
+        )
+    elif kind == "broadcast":
+        handle = function(first, _root_in(members, call), name, members)
+    elif kind == "alltoall":
+        splits = details["splits"]
+        splits = on_supported_device(splits) if torch.is_tensor(splits) else splits
+        handle = function(first, splits, name, members)
+    else:
+        for source in sources:
+            counting.warn_before_gathering(f"{kind} {name!r}", source.numel(), ranks)
+        handle = function(first, name, members)
+    return int(handle)
+
+
+def _root_in(members: Any, call: Call) -> int:
+    """Return Horovod's number of the root; in scope ``node`` it counts within the node."""
+    root: int = call.details["root"]
+    return root if session.current().scope == "world" else call.process_set.ranks.index(root)
