@@ -90,13 +90,15 @@ class Model:
         listeners: the features that follow its steps.
         first_meeting: lets a broadcast take the first round back.
         skipped: rounds that have run without a step since the last step.
+        had_empty_round: whether the last reduction was the host library's, and its round was only
+            counted; see ``Engine.count_empty_round``.
         ended: whether its job has been shut down.
         earlier_layouts: those in which earlier releases have saved the engine's parameters.
     """
 
     _built: Engine | None = None
     _skipped_steps: SkippedSteps | None = None
-    ended = False
+    had_empty_round = ended = False
     earlier_layouts: Sequence[Layout] = ()
 
     def __init__(
@@ -202,7 +204,9 @@ class Model:
     @property
     def has_local_steps(self) -> bool:
         """Whether nodes step with their own gradients, so that the kind of optimizer matters."""
-        return self.method.needs.has_local_steps and not self.session.roster.stays_alone
+        never_gossips = self.steps_later and self.options.is_auto_method  # as under a tape
+        is_alone = self.session.roster.stays_alone
+        return self.method.needs.has_local_steps and not (is_alone or never_gossips)
 
     @property
     def corrects_lr(self) -> bool:
@@ -285,6 +289,7 @@ class Model:
                 state, self.factory.build(layout, memory, support, may_poll=False), earlier_layouts
             )
             self.run(self.engine.discard())
+        self.had_empty_round = False
         before = None if self._built is None else self.engine
         if before is not None:
             before.close()
@@ -337,7 +342,10 @@ class Model:
         shares, data_rank = sample_weight_of(self.session).shares, self.session.roster.data_rank_of
         self.engine.samples_of = (lambda rank: shares[data_rank(rank)]) if shares else None
         self.host.count_bytes(self.engine, compresses=self._compresses)
-        if (steps := self.engine.reduced(by_host=self.host.current is not None)) is not None:
+        by_host = self.host.current is not None
+        is_plain = by_host and self.driver.is_idle and not self.ended and self._record.heard is None
+        self.had_empty_round = is_plain and self.engine.count_empty_round()
+        if not self.had_empty_round and (steps := self.engine.reduced(by_host=by_host)) is not None:
             if self.engine.weights_pending:
                 self._keep_weights()
             self.run(steps)
@@ -365,6 +373,9 @@ class Model:
         if self.delegated:
             return
         self.skipped = 0
+        if self.had_empty_round and not closure:
+            self.engine.count_step()
+            return
         if self.engine.defers:
             with self.first_meeting.mixing(self.engine, of_step=True):
                 self.engine.commit()
@@ -373,6 +384,8 @@ class Model:
 
     def after_step(self) -> None:
         """The optimizer has stepped: the rounds that are due run now."""
+        if self.had_empty_round and not self.engine.in_step:
+            return
         with self.first_meeting.mixing(self.engine, of_step=True):
             self.run(self.engine.after_step())
         self.first_meeting.stepped()

@@ -38,6 +38,11 @@ class RoundDriver:
         self.aside: Operation | None = None
         self.is_waiting = False
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no operation has failed, and none is unfinished."""
+        return self.error is None and not (self.interrupted or self.aside or in_child())
+
     def run(self, engine: Engine, steps: Steps, rank: int) -> None:
         """Run an operation to its end, after an earlier one that is unfinished.
 
@@ -63,7 +68,7 @@ class RoundDriver:
 
     def call_if_idle(self, call: Callable[[], None]) -> None:
         """Make a call of the engine that does not wait, unless an operation is unfinished."""
-        if self.error is not None or self.interrupted or self.aside or in_child():
+        if not self.is_idle:
             return  # The round is run, or refused, when it is due.
         with put_off():
             try:

@@ -260,8 +260,8 @@ class Group:
     def allgather(self, rows: Bytes, width: int, counts: Sequence[int]) -> Bytes:
         """Every rank's rows, by rank.
 
-        One ring over all ranks, so that each row enters each host once. If this is too much for one
-        call of MPI, each rank broadcasts its rows.
+        One ring over all ranks, so that each row enters each host once; between hosts in batches.
+        If MPI cannot count the result's bytes, each rank broadcasts its rows.
 
         Args:
             rows: this rank's, as bytes.
@@ -272,6 +272,15 @@ class Group:
         out = aligned_bytes(cuts[-1])
         if out.size <= (LARGEST if self._host_count == 1 else min(LARGEST, BATCH)):
             self._comm.Allgatherv([rows, self._mpi.BYTE], [out, _table(cuts), self._mpi.BYTE])
+            return out
+        if out.size <= LARGEST:
+            most, ends = max(1, BATCH // self.size), np.array(cuts[1:])
+            for done in range(0, max(counts) * width, most):
+                starts = np.minimum(np.add(cuts[:-1], done), ends)
+                table = np.minimum(ends - starts, most).tolist(), starts.tolist()
+                mine = rows[done : done + most]
+                self._comm.Allgatherv([mine, self._mpi.BYTE], [out, table, self._mpi.BYTE])
+                self.moved += 1
             return out
         out[cuts[self.rank] : cuts[self.rank + 1]] = rows
         for rank, (start, stop) in enumerate(pairwise(cuts)):

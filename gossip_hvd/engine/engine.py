@@ -161,14 +161,35 @@ class Engine:
             return None
         return self.membership.guard(self._run_actions(actions), self._rounds_of_step)
 
+    def count_empty_round(self) -> bool:
+        """Try to count the round of a reduction by the host library, in place of ``reduced``.
+
+        Returns:
+            Whether it has nothing to time or to vote on, and is counted. Its step then needs no
+            other call than ``count_step``.
+        """
+        rounds, scheduler = self.rounds, self.scheduler
+        number = scheduler.next_round
+        is_busy = scheduler.pending or not scheduler.begun or self.replicas.may_vote_in(number)
+        if is_busy or self.defers or not self.tuner.may_skip_round:
+            return False
+        rounds.scheduler = scheduler.continued_at(number + 1, begun=True)
+        rounds.sequence += 1
+        self.tuner.skip_round()
+        return True
+
+    def count_step(self) -> None:
+        """Count a step of the optimizer; ``before_step`` does that too."""
+        self.replicas.count_step()
+        self.tuner.steps.note(self.reductions)
+
     def before_step(self, *, closure: bool = False) -> None:
         """Let the method prepare the weights; call it just before the optimizer steps.
 
         If the step first computes gradients in a ``closure``, call ``before_update`` after that.
         """
         self._changes.before_step()
-        self.replicas.count_step()
-        self.tuner.steps.note(self.reductions)
+        self.count_step()
         for action in self.scheduler.actions("before_step"):
             self._apply_action(action)
         self.ctx.values.place_arrays()

@@ -204,7 +204,10 @@ class FactorExchange:
     @property
     def lags(self) -> bool:
         """Whether a reduction has been counted, and ``end_steps`` has not been called since."""
-        return self._steps_ended < self._rounds.scheduler.reductions
+        rounds = self._rounds
+        return (
+            rounds.method.needs.has_local_steps and self._steps_ended < rounds.scheduler.reductions
+        )
 
     @property
     def _is_local_step(self) -> bool:
@@ -225,8 +228,9 @@ class FactorExchange:
     def end_steps(self) -> Steps:
         """Count all steps so far, taken or skipped; a measured one gets the last result."""
         reductions = self._rounds.scheduler.reductions
-        # Nothing is measured before the start, or without another node.
-        first = reductions if self._rounds.alone else min(self._start, reductions)
+        # Nothing is measured before the start, without another node, or under an all-reduce.
+        is_idle = self._rounds.alone or not self._rounds.method.needs.has_local_steps
+        first = reductions if is_idle else min(self._start, reductions)
         self._steps_ended = max(self._steps_ended, first)
         while self.lags:
             step = self._steps_ended + 1 - self._start
@@ -274,7 +278,6 @@ class FactorExchange:
 
     def begin_again(self) -> Steps:
         """Forget the factor and measure anew, since the job's method has changed; all must call."""
-        yield from self.end_steps()
         yield from self.finish_measurement()
         self.restore(None)
 

@@ -29,7 +29,7 @@ def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any)
         process_sets: further process sets, or ``"dynamic"``; in scope ``"world"`` only.
 
     Raises:
-        ConfigError: if Horovod and mpi4py use different MPI libraries, or Horovod cannot start again.
+        ConfigError: if Horovod and mpi4py use different MPI libraries, or it cannot restart.
     """
     require_no_unfinished_join()
     use_process_sets_of(hvd)

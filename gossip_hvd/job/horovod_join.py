@@ -27,8 +27,8 @@ def require_no_unfinished_join() -> None:
     """
     if _unfinished:
         raise ConfigError(
-            "init cannot start Horovod again in this process, because the last job ended while this "
-            "rank was in join(). Start the program again."
+            "init cannot start Horovod again in this process, because the last job ended while "
+            "this rank was in join(). Start the program again."
         )
 
 

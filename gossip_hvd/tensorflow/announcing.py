@@ -6,8 +6,6 @@ from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
-import numpy as np
-
 from gossip_hvd.adapter.variables.training import VariablesTraining
 from gossip_hvd.buffer.sampling import spread
 
@@ -59,9 +57,10 @@ def announce(
         values = [tf.reshape(g, [-1])[:1] for g in spread(matrices or computed, AWAITED)]
     average_wait = training.average_wait
 
-    def count(*_: Any) -> np.int64:
+    def count() -> int:
         average_wait.begin_in_graph()
-        return np.int64(operations.step(step))
+        return operations.step(step)
 
-    with tf.control_dependencies(before), tf.device("/cpu:0"):
-        tf.numpy_function(count, values, tf.int64, True)
+    with tf.control_dependencies(before):
+        start = import_module("gossip_hvd.tensorflow.step_start").begin_step(model.key, values)
+    start.ask(count)

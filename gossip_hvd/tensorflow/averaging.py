@@ -21,6 +21,7 @@ from gossip_hvd.buffer.layout import bucket_bytes, bucket_starts
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.operations.dispatch import count_in, gathered, reducible
 from gossip_hvd.tensorflow.operations.folding import not_constant
+from gossip_hvd.tensorflow.step_start import ask_at_start
 
 REDUCIBLE = (tf.float16, tf.float32, tf.float64)
 """The dtypes of gradients that Horovod can average."""
@@ -42,15 +43,10 @@ def average_gradients(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
 
 def _average_by_route(gradients: Sequence[Any], how: NodeAverage, routes: HostRoutes) -> list[Any]:
     """Trace all routes, of which each run takes one; no bundle waits for another's gradients."""
-
-    def choose() -> tuple[np.int32, np.float64]:
-        return np.int32(routes.choose()), np.float64(how.current_weight())
-
-    with tf.device("/cpu:0"):
-        chosen = tf.numpy_function(choose, [], [tf.int32, tf.float64])
-    route, weight = (tf.ensure_shape(one, []) for one in chosen)
+    route = tf.cast(ask_at_start(routes.key, routes.choose), tf.int32)
     branches = [(one, None) for one in routes.over_all_ranks(how)]
     if how.changing:
+        weight = ask_at_start(routes.key, how.current_weight)
         branches.append((replace(how, routes=None, weight=1.0, changing=None), weight))
     else:
         branches.append((replace(how, routes=None), None))

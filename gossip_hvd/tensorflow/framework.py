@@ -21,6 +21,7 @@ from gossip_hvd.adapter.variables.framework import (
     TimedAverage,
 )
 from gossip_hvd.adapter.variables.overlap import BucketSource
+from gossip_hvd.adapter.variables.packing import Pack
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.tensorflow.averaging import average_gradients, average_number
@@ -97,6 +98,15 @@ class TensorFlow:
         refuse_strategy_and_xla()
         return average_gradients(gradients, how)
 
+    def packs(self, memory: Memory, gradients: Mapping[int, Any], how: NodeAverage) -> list[Pack]:
+        """Return those of small dense gradients, unless the script treats each by itself."""
+        assert isinstance(memory, TensorFlowMemory)
+        is_elementwise = how.compression in (horovod.Compression.none, horovod.Compression.fp16)
+        if tf.executing_eagerly() or how.groups or not is_elementwise or how.op == horovod.Adasum:
+            return []
+        dense = [i for i, one in gradients.items() if not isinstance(one, tf.IndexedSlices)]
+        return [pack for pack in memory.packs(dense) if len(pack.fields) > 1]
+
     def timed_average(self) -> TimedAverage:
         """The function that times averages, in a graph by its own timestamps."""
         return timed_average
@@ -141,9 +151,9 @@ class TensorFlow:
         """Return the tensors of ``trace``, or others; ``is_due`` decides anew in every step."""
         return branch_on_host(is_due, trace, otherwise, numbers)
 
-    def shortcut_if(self, are_equal: Callable[[], bool]) -> Shortcut:
-        """Make a shortcut; each step asks ``are_equal`` at this point."""
-        return shortcut_in_graph(are_equal)
+    def shortcut_if(self, key: str, are_equal: Callable[[], bool]) -> Shortcut:
+        """Make a shortcut; each step asks ``are_equal`` at its start."""
+        return shortcut_in_graph(key, are_equal)
 
     def call_if(self, is_due: Callable[[], bool], action: Action, variables: Sequence[Any]) -> None:
         """Call a function that reads and assigns these variables, in the steps when it is due."""

@@ -18,6 +18,7 @@ from tensorflow.python.ops import control_flow_util
 from gossip_hvd.adapter.variables.framework import Action, Compute, Shortcut
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import GRADIENTS
+from gossip_hvd.tensorflow.step_start import ask_at_start
 from gossip_hvd.tensorflow.variable_memory import Pack, TensorFlowMemory, native
 
 trying_xla: ContextVar[bool] = ContextVar("trying_xla", default=False)
@@ -135,7 +136,7 @@ def _from_parts(parts: Mapping[int, Any], like: Mapping[int, Any]) -> dict[int, 
     }
 
 
-def shortcut_in_graph(are_equal: Callable[[], bool]) -> Shortcut:
+def shortcut_in_graph(key: str, are_equal: Callable[[], bool]) -> Shortcut:
     """Do what ``Framework.shortcut_if`` describes.
 
     A condition without state yields each result of its branch as soon as that exists, and does not
@@ -143,8 +144,7 @@ def shortcut_in_graph(are_equal: Callable[[], bool]) -> Shortcut:
     """
     if tf.executing_eagerly():
         return lambda tensors, compute: compute(tensors)
-    (answer,) = _call(lambda: np.bool_(are_equal()), [], [tf.bool])
-    is_open = tf.ensure_shape(answer, ())
+    is_open = ask_at_start(key, are_equal) > 0
 
     def shortcut(tensors: Mapping[int, Any], compute: Compute) -> dict[int, Any]:
         parts = _parts_of(tensors)

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import tensorflow as tf
 
+from gossip_hvd.adapter.variables import packing
 from gossip_hvd.adapter.variables.framework import Action, NodeAverage
 from gossip_hvd.adapter.variables.overlap import BucketSource, UpdateRule
 from gossip_hvd.buffer.layout import Layout
@@ -31,6 +32,7 @@ from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.tensorflow.averaging import average_gradients, scaled
 from gossip_hvd.tensorflow.graphs import BackwardPositions, when_traced
 from gossip_hvd.tensorflow.host_calls import refuse_strategy_and_xla, run_on_host
+from gossip_hvd.tensorflow.step_start import StepStart, ask_at_start
 from gossip_hvd.tensorflow.threads import has_threads_for_overlap
 from gossip_hvd.tensorflow.variable_memory import Pack, TensorFlowMemory
 
@@ -83,7 +85,7 @@ class _Step:
     """
 
     blocked_by: str = ""
-    gradients: Mapping[int, Any] = field(default_factory=dict)
+    gradients: dict[int, Any] = field(default_factory=dict)
     is_tape: bool = False
     scale: Any = None
     sent: list[_Sent] = field(default_factory=list)
@@ -120,10 +122,11 @@ class GraphOverlap:
         if step.blocked_by:
             return averaged
         step.gradients = dict(zip(gradients, averaged, strict=True))
-        with tf.device("/cpu:0"):
-            step.scale = tf.ensure_shape(tf.numpy_function(self._begin, [], tf.float32), [])
+        start = partial(ask_at_start, how.routes.key) if how.routes else StepStart().ask
+        step.scale = tf.cast(start(self._begin), tf.float32)
         if self.source.is_optional:  # ``run`` is traced in a branch, which waits for all inputs.
-            self._send_values(step, step.gradients)
+            self._send_values(step, step.gradients, how.packs)
+            step.gradients |= {i: step.gradients[p.fields[0]] for p in how.packs for i in p.fields}
             step.verdict = _judged(step, self.source.layout)
         elif rule is None and self.source.slot == WEIGHTS:
             self._send_values(step, self._memory.read_variables(WEIGHTS))
@@ -157,20 +160,31 @@ class GraphOverlap:
             memory, [source.slot], after_backward, numbers, gradients, sent, staged=is_staged
         )
 
-    def _send_values(self, step: _Step, values: Mapping[int, Any]) -> None:
+    def _send_values(
+        self, step: _Step, values: Mapping[int, Any], packed_in: Sequence[packing.Pack] = ()
+    ) -> None:
         for bucket in self.source.buckets:
-            fields = [i for i in bucket if i in values]
-            if not (packs := self._memory.packs(fields)):
+            if not (some := {i: values[i] for i in bucket if i in values}):
                 continue
-            send = partial(self._trace_send, step.scale, packs, values)
+            inside = (i for pack in packed_in if pack.fields[0] in some for i in pack.fields)
+            fields = sorted({*some, *inside})
+            send = partial(self._trace_send, step.scale, fields, some, packed_in)
             if self.source.is_optional:
                 done = tf.cond(step.scale > 0, send, lambda: tf.constant(False))
             else:
                 done = send()
             step.sent.append(_Sent(done, fields))
 
-    def _trace_send(self, scale: Any, packs: Sequence[Pack], values: Mapping[int, Any]) -> Any:
-        tensors = [pack.join(values) for pack in packs]
+    def _trace_send(
+        self,
+        scale: Any,
+        fields: Sequence[int],
+        values: Mapping[int, Any],
+        packed_in: Sequence[packing.Pack],
+    ) -> Any:
+        packs = self._memory.packs(fields)
+        others = packing.unpacked(values, [one for one in packed_in if one not in packs])
+        tensors = [values[one.fields[0]] if one in packed_in else one.join(others) for one in packs]
         return _stateless(partial(self._send, packs), [scale, *tensors])
 
     def _send_predictions(
@@ -198,13 +212,13 @@ class GraphOverlap:
 
     # What the graph calls in every step --------------------------------------------------------
 
-    def _begin(self) -> np.float32:
+    def _begin(self) -> float:
         """Return the expected clipping factor, or 0 if this step sends no buckets."""
         if not self.source.is_active:
-            return np.float32(0)
+            return 0.0
         self.source.begin()
         self._memory.use_variables()  # A step that has raised leaves its buckets staged.
-        return np.float32(self.source.trust.scale)
+        return self.source.trust.scale
 
     def _send(self, packs: Sequence[Pack], _: Array, *arrays: Array) -> None:
         self._memory.stage(self.source.slot, dict(zip(packs, arrays, strict=True)))

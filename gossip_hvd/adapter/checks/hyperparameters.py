@@ -70,7 +70,10 @@ class Hyperparameters(Check):
     def start(self) -> bool:
         """Ranks with equal weights need no such check, since ``replicas`` sees the effect."""
         self._restart(lags=False)
-        return super().start() and (self.sampler.gossips or self.sampler.is_sharded)
+        model = self.sampler.model()
+        never_gossips = self.sampler.chooses_method and not (model and model.has_local_steps)
+        may_differ = self.sampler.is_sharded or (self.sampler.gossips and not never_gossips)
+        return super().start() and may_differ
 
     def on_join(self) -> None:  # noqa: D102
         self._restart(lags=True)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from enum import Enum, auto
+from enum import IntEnum, auto
 from operator import methodcaller
 from typing import TYPE_CHECKING, Any
 
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from gossip_hvd.adapter.sampling.windows import Window
 
 
-class Values(Enum):
+class Values(IntEnum):
     """What a framework reads only if a subscriber wants it."""
 
     WEIGHTS = auto()
@@ -160,6 +160,7 @@ class StepSampler:
         self.errors: dict[str, Exception] = {}
         self.read_weights: Callable[[], Sample | None] = lambda: None
         self._subscribers: tuple[Subscriber, ...] = ()
+        self._audiences: dict[str | Values, list[Subscriber]] = {}
         self._reports.listen(self.number, self)
 
     @property
@@ -194,12 +195,14 @@ class StepSampler:
         try:
             if subscriber.start():
                 self._subscribers += (subscriber,)
+                self._audiences.clear()
         except Exception as error:
             self.unsubscribe(subscriber, error)
 
     def unsubscribe(self, subscriber: Subscriber, error: Exception | None = None) -> None:
         """Remove a subscriber that is done, or has failed."""
         self._subscribers = tuple(one for one in self._subscribers if one is not subscriber)
+        self._audiences.clear()
         if error is not None:
             self.errors[subscriber.topic] = error.with_traceback(None)  # Frames hold the model.
             subscriber.on_error(error)
@@ -214,20 +217,38 @@ class StepSampler:
         self.has_finding = self.has_finding or is_taken
         return is_taken
 
-    def publish(self, event: Callable[[Subscriber], Any], of: Values | None = None) -> list[Any]:
-        """Call a function with each subscriber, or each that wants these values; return results."""
-        results = []
-        for subscriber in self._subscribers:
+    def publish(
+        self, event: Callable[[Subscriber], Any], of: str | Values | None = None
+    ) -> list[Any]:
+        """Call a function with each subscriber, and return the results.
+
+        Args:
+            event: the function.
+            of: only those that want these values now, or that override the method of this name.
+        """
+        results, are_values = [], isinstance(of, Values)
+        for subscriber in self._subscribers if of is None else self._audience(of):
             try:
-                if of is None or (subscriber.reads is of and subscriber.is_due()):
+                if not are_values or subscriber.is_due():
                     results.append(event(subscriber))
             except Exception as error:
                 self.unsubscribe(subscriber, error)
         return results
 
+    def _audience(self, of: str | Values) -> list[Subscriber]:
+        """Return the subscribers that read these values, or override the method of this name."""
+        if (found := self._audiences.get(of)) is None:
+            if isinstance(of, Values):
+                found = [one for one in self._subscribers if one.reads is of]
+            else:
+                empty = getattr(Subscriber, of)
+                found = [one for one in self._subscribers if getattr(type(one), of) is not empty]
+            self._audiences[of] = found
+        return found
+
     def may_want(self, values: Values) -> bool:
         """Return whether a subscriber may want these values in some step; a graph asks this."""
-        return any(subscriber.reads is values for subscriber in self._subscribers)
+        return bool(self._audience(values))
 
     def wants(self, values: Values) -> bool:
         """Return whether a subscriber wants these values in the step that is under way."""
@@ -254,14 +275,15 @@ class StepSampler:
         if not self.count:
             self.era = [self.era[0], rounds]
         self.count, self.total, self.rounds = self.count + 1, self.total + 1, rounds
-        if self.chooses_method and (model := self.model()) is not None:
+        model = self.model()
+        if self.chooses_method and model is not None:
             method = model.present_method
             self.may_have_averaged = self.all_reduces or method.needs.replicated
             self.all_reduces = method.needs.replicated
             self.hides_own_gradient = isinstance(method, HostAllReduce)
-        if self.enabled:
+        if self.enabled and not (model and model.had_empty_round):
             self.poll()
-        self.publish(methodcaller("on_reduction"))
+        self.publish(methodcaller("on_reduction"), "on_reduction")
 
     def weighed(self, sample: Sample | None) -> None:
         """Report the weights at this reduction."""
@@ -279,7 +301,7 @@ class StepSampler:
 
     def step_called(self) -> None:
         """Report that the program calls the optimizer's ``step``."""
-        self.publish(methodcaller("on_step_call"))
+        self.publish(methodcaller("on_step_call"), "on_step_call")
 
     def saw_blocks(self, blocks: GradientBlocks) -> None:
         """Report some blocks of the gradient."""
@@ -288,7 +310,7 @@ class StepSampler:
     def stepping(self, reading: Reading | None = None) -> None:
         """Count a step of the optimizer, with its hyperparameters if they are wanted."""
         self.steps += 1
-        self.publish(methodcaller("on_step", reading))
+        self.publish(methodcaller("on_step", reading), "on_step")
 
     def stepped(self, probe: Probe) -> None:
         """Report the sample of the step that the optimizer has taken."""

@@ -11,6 +11,7 @@ from gossip_hvd.adapter.host_reduction import Devices
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.variables.host_routes import HostRoutes
 from gossip_hvd.adapter.variables.overlap import BucketSource, UpdateRule
+from gossip_hvd.adapter.variables.packing import Pack
 from gossip_hvd.buffer.layout import Field
 from gossip_hvd.buffer.memory import Memory
 
@@ -47,6 +48,7 @@ class NodeAverage:
         in_order: whether a graph averages one gradient after the other. This is needed if ranks
             have different gradients: TensorFlow merges equal operations, such as two sums of zeros.
         routes: choose in every step whether Horovod averages over all ranks; None if it never does.
+        packs: those of the gradients that are averaged now; see ``packing.py``.
     """
 
     compression: Any
@@ -62,6 +64,7 @@ class NodeAverage:
     names: tuple[str, ...] = field(default=(), compare=False)
     in_order: bool = field(default=False, compare=False)
     routes: HostRoutes | None = field(default=None, compare=False, repr=False)
+    packs: Sequence[Pack] = field(default=(), compare=False, repr=False)
 
     def current_weight(self) -> float:
         """Return the factor for this rank's own gradients in the step that runs now."""
@@ -128,6 +131,9 @@ class Framework(Protocol):
     def average(self, gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
         """The gradients averaged over the node."""
 
+    def packs(self, memory: Memory, gradients: Mapping[int, Any], how: NodeAverage) -> list[Pack]:
+        """Return the packs in which a graph averages these gradients, given by their positions."""
+
     def timed_average(self) -> TimedAverage:
         """Make the function that times the averages of one model."""
 
@@ -162,8 +168,8 @@ class Framework(Protocol):
     ) -> dict[int, Any]:
         """Return the tensors of ``trace``, or others; ``is_due(*numbers)`` decides in each step."""
 
-    def shortcut_if(self, are_equal: Callable[[], bool]) -> Shortcut:
-        """Make a shortcut; each step asks ``are_equal`` at this point, before its tensors exist."""
+    def shortcut_if(self, key: str, are_equal: Callable[[], bool]) -> Shortcut:
+        """Make a shortcut; each step of the model with this key asks ``are_equal`` at its start."""
 
     def call_if(self, is_due: Callable[[], bool], action: Action, variables: Sequence[Any]) -> None:
         """Call a function that reads and assigns these variables, in the steps when it is due."""

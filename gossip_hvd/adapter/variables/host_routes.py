@@ -21,10 +21,14 @@ class HostRoutes:
     Args:
         model: its ``host`` can serve it.
         fp16: Horovod's compression of that name.
+
+    Attributes:
+        key: the model's.
     """
 
     def __init__(self, model: Model, fp16: Any) -> None:
         self._model, self._fp16 = model, fp16
+        self.key = model.key
 
     def over_all_ranks(self, how: NodeAverage) -> list[NodeAverage]:
         """Return the first routes; on these no gradient is weighed by its node's size."""

@@ -42,6 +42,7 @@ from gossip_hvd.adapter.variables.framework import (
 )
 from gossip_hvd.adapter.variables.host_routes import HostRoutes
 from gossip_hvd.adapter.variables.overlap import UpdateRule, can_overlap
+from gossip_hvd.adapter.variables.packing import Pack, packed, unpacked
 from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
 from gossip_hvd.buffer.layout import Layout
@@ -351,14 +352,19 @@ class VariablesTraining:
         places = [self._places[self.framework.key(v)] for v in variables]
         # Each rank may have them in another order.
         order = sorted(range(len(places)), key=places.__getitem__)
-        how = self._named([places[i] for i in order], [variables[i] for i in order])
         own = {places[i]: gradients[i] for i in order}
+        assert self._memory is not None
+        packs = self.framework.packs(self._memory, own, self.how) if self.how.routes else []
+        own = packed(own, packs)
+        how = replace(self._named([*own], [variables[i] for i in order]), packs=packs)
         if self.overlap:
             trained = dict(zip(places, variables, strict=True))
             reduce = partial(self.overlap.average, own, trained, how, self._update_rule())
         else:
             reduce = partial(self.framework.average, list(own.values()), how)
-        shortcut = self.framework.shortcut_if(self._may_update_early) if how.routes else None
+        shortcut = None
+        if how.routes:
+            shortcut = self.framework.shortcut_if(self.model.key, self._may_update_early)
         is_traced = self.framework.tracing()
         # Otherwise a graph calls Python after the average anyway.
         must_end_wait = is_traced and how.process_set is not None and not self._runs_rounds
@@ -371,15 +377,15 @@ class VariablesTraining:
             self.call_on_host(lambda _: self.average_wait.end_in_graph(), [waited])
         averaged = dict(zip(own, reduced, strict=True))
         if self._changes_method:
-            averaged = self._all_reduce_if_chosen(averaged, waited, shortcut)
+            averaged = self._all_reduce_if_chosen(averaged, packs, waited, shortcut)
         elif self._acts_before:
             slots = self._used if self.model.method.hooks else (GRADIENTS,)
             given = averaged if GRADIENTS in self._used else {}
             changed = self._run(slots, self._before_step, rate, given)
             averaged = {**averaged, **changed}
         elif not self._runs_rounds and self.model.session.terminator.follows_steps:
-            assert self._memory is not None
             self.framework.run(self._memory, (), self._count_step)
+        averaged = unpacked(averaged, packs)
         return [averaged[place] for place in places]
 
     def filled(
@@ -459,18 +465,24 @@ class VariablesTraining:
     # With method="auto" a graph has both kinds of round, and each step takes one of them ---------
 
     def _all_reduce_if_chosen(
-        self, gradients: Mapping[int, Any], waited: Any, shortcut: Shortcut | None
+        self,
+        gradients: Mapping[int, Any],
+        packs: Sequence[Pack],
+        waited: Any,
+        shortcut: Shortcut | None,
     ) -> dict[int, Any]:
         """Return the gradients; sparse ones stay so, since a dense table costs its whole size."""
         framework, variables = self.framework, self._variables
 
         def all_reduce(given: Mapping[int, Any]) -> dict[int, Any]:
+            given = unpacked(given, packs)
             dense = {i: framework.of_kind(DENSE, one, variables[i]) for i, one in given.items()}
             means = self._run((GRADIENTS,), self._all_reduce, (), dense)
             if not framework.tracing():
                 return means
             kinds = {i: framework.kind(one, self.how) for i, one in given.items()}
-            return {i: framework.of_kind(kinds[i], one, variables[i]) for i, one in means.items()}
+            means = {i: framework.of_kind(kinds[i], one, variables[i]) for i, one in means.items()}
+            return packed(means, packs)
 
         def reduced(given: Mapping[int, Any]) -> dict[int, Any]:
             trace = partial(all_reduce, given)
@@ -510,10 +522,18 @@ class VariablesTraining:
         assert self._memory is not None
         if (optimizer := self.optimizer()) is None:  # A tape never gossips.
             return
-        gossip = partial(self.framework.run, self._memory, (WEIGHTS,), self._after_step, numbers)
-        self.framework.run_if(lambda: not self._has_all_reduced, gossip, {})
-        variables = [*self._variables, *optimizer._state_to_merge().variables]
-        self.framework.call_if(partial(is_repair_due, self.model), self._repair, variables)
+        framework, variables = self.framework, [*self._variables]
+        variables += optimizer._state_to_merge().variables
+        gossip = partial(framework.run, self._memory, (WEIGHTS,), self._after_step, numbers)
+
+        def gossip_and_repair() -> dict[int, Any]:
+            framework.run_if(lambda: not self._has_all_reduced, gossip, {})
+            framework.call_if(partial(is_repair_due, self.model), self._repair, variables)
+            return {}
+
+        framework.run_if(
+            lambda: not self._has_all_reduced or is_repair_due(self.model), gossip_and_repair, {}
+        )
 
     def _repair(self) -> None:
         repair_replicas(self.model, self.optimizer()._state_to_merge(), self.sampler.read_weights)

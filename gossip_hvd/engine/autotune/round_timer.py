@@ -139,6 +139,12 @@ class RoundTimer:
         self._ended, self._cpu_at_end = self.clock(), self._cpu_clock()
         return self._ended - self._began, self._cpu_at_end.since(self._cpu_at_begin)
 
+    def skip_round(self, *, is_last: bool) -> None:
+        """Begin the next step without timing this one; after the last such, the next is timed."""
+        self._host_wait, self.device_step, self._ended = 0.0, None, self.clock()
+        if is_last:
+            self.program_resumes()
+
     def leave_out(self, seconds: float, cpu: CpuTimes) -> None:
         """Take the time of another model's round out of this step's computation."""
         used, queued = self._cpu_at_end

@@ -26,6 +26,7 @@ from gossip_hvd.engine.autotune import saved_choice
 from gossip_hvd.engine.autotune.announcer import Announcer
 from gossip_hvd.engine.autotune.model_group import JobTuners
 from gossip_hvd.engine.autotune.optimizer_steps import OptimizerSteps
+from gossip_hvd.engine.autotune.processor import CpuTimes
 from gossip_hvd.engine.autotune.ratio_tuner import RatioTuner
 from gossip_hvd.engine.autotune.round_timer import RoundTimer
 from gossip_hvd.engine.autotune.step_window import StepWindow
@@ -65,6 +66,9 @@ from gossip_hvd.tuning.stragglers import FEWEST_STEPS
 
 ALARM = 8
 """Rounds from one ``BackgroundVote`` to the next."""
+
+SHORT_STEP = 0.05
+"""Seconds of a step below which the work of a timed round, half a millisecond, would show."""
 
 NAMES = (*HOST_ALL_REDUCES, *ALL_REDUCES)
 
@@ -335,6 +339,25 @@ class Tuner:
 
     # A round -----------------------------------------------------------------------------------
 
+    @property
+    def may_skip_round(self) -> bool:
+        """Whether the next round needs no times: the host library serves short steps well.
+
+        The last steps before each review are timed all the same.
+        """
+        if not self._chooses_method or self._rounds_to_review <= TRIAL or self._alarm:
+            return False
+        usual = self.state.usual
+        if usual is None or self.state.present.method != HOST:
+            return False
+        return usual.step < SHORT_STEP and not is_notable(usual.step - usual.compute, usual.compute)
+
+    def skip_round(self) -> None:
+        """Count a round of which ``may_skip_round`` was true, in place of ``run_round``."""
+        self._rounds_to_review -= 1
+        self.timer.skip_round(is_last=self._rounds_to_review == TRIAL)
+        self._job.note_round(self, 0.0, CpuTimes())
+
     def run_round(self, round_: Steps) -> Steps:
         """Run the round that is due, time it, and review the options if that is due too."""
         rounds, timer = self.rounds, self.timer
@@ -342,6 +365,7 @@ class Tuner:
         # A delayed all-reduce would lose its late gradients by a return.
         reviews = self._auto is not None and not rounds.method.reduces_late(rounds.timing)
         is_timed = not (device and reviews) or self._rounds_to_review <= TRIAL
+        is_timed = is_timed and not self.may_skip_round
         on_device, timer.device_step = timer.device_step, None
         if device and reviews and is_timed and on_device is None:
             device.synchronize()  # The host is ahead, and would take the GPU's work for a wait.

@@ -96,6 +96,10 @@ class EqualReplicas:
         """Keep some of this rank's weights for that round; all ranks take the same places."""
         self._sample = self._rounds.number, values.astype(np.float64).ravel()
 
+    def may_vote_in(self, number: int) -> bool:
+        """Return whether the all-reduce of this round has a vote."""
+        return self.may_differ or self._is_vote_due or self._compares_in(number)
+
     def _compares_in(self, number: int) -> bool:
         is_periodic = number > 0 and number % self._period == 0
         return self._is_watched and (is_periodic or number == FIRST_COMPARISON)
@@ -105,8 +109,7 @@ class EqualReplicas:
         rounds, self.needs_merge = self._rounds, False
         gossips = not rounds.method.needs.replicated
         self.may_differ |= has_gossiped or gossips
-        is_due = self.may_differ or self._is_vote_due or self._compares_in(number)
-        if gossips or rounds.alone or not is_due:
+        if gossips or rounds.alone or not self.may_vote_in(number):
             return
         # An all-reduce precedes its step, which all ranks with data then take or skip alike.
         is_in_step = self._ends_every_step or rounds.scheduler.current_step is not None

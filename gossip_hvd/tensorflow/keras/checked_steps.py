@@ -62,21 +62,37 @@ def taped(
         return
     with sampler.reading(*Values):
         count, is_traced = _counter(training), framework().tracing()
+        is_counted_first = is_traced and training.how.routes is not None
         if not is_traced:  # Only a step that is due is sampled then.
             count()
         sampled, blocks = _sampled(training), _sampled(training, Values.BLOCKS)
-        found = {"gradient": _sample_gradients(sampled, grads, variables)} if sampled else {}
+        sample = functools.partial(_sample_gradients, sampled, grads, variables)
+        found: dict[str, Any] = {"gradient": sample} if sampled else {}
         report_blocks = _block_reporter(sampler, blocks, own, variables, found)
 
         def on_host(values: dict[str, Any]) -> bool:
             _from_tapes[sampler] = values.get("gradient")
-            if is_traced:
+            if is_traced and not is_counted_first:
                 count()
             report_blocks(values)
             sampler.stepping()  # No optimizer may follow.
             return sampler.wants(Values.WEIGHTS)
 
-        _weigh_if(_call(sampler, on_host, found), training)
+        def count_first() -> bool:
+            count()
+            if not (is_due := any(map(sampler.wants, Values))):
+                sampler.stepping()
+            return is_due
+
+        def trace() -> Any:
+            return _call(sampler, on_host, found)
+
+        if not is_counted_first:
+            _weigh_if(trace(), training)
+            return
+        tf, starts = map(import_module, ("tensorflow", "gossip_hvd.tensorflow.step_start"))
+        due = starts.ask_at_start(training.model.key, count_first) > 0
+        _weigh_if(tf.cond(due, _not_inlined(trace), lambda: due), training)
 
 
 def check_before_average(training: VariablesTraining, optimizer: Any) -> Any:
@@ -122,12 +138,12 @@ def checked(
         with sampler.reading(*Values):
             responses_of(optimizer, training.model)  # on all ranks, in case its step communicates
             due = _before_update(training, optimizer) if due is None else due
-            after_update = _probe(training, optimizer, grads, variables, own or grads)
+            after_update = _probe(training, optimizer, grads, variables, own or grads, due)
     with correcting(optimizer, training.model):
         result = update()
     if after_update is not None:
         with sampler.reading(Values.STEP, Values.TABLES, Values.BLOCKS):
-            after_update(due)
+            after_update()
     return result
 
 
@@ -141,6 +157,10 @@ def _before_update(training: VariablesTraining, optimizer: Any) -> Any:
     if sampler.wants(Values.HYPERPARAMETERS):
         with sampler.reading(Values.HYPERPARAMETERS):
             found = _rates(leaves, which)
+    elif of_tape and training.how.routes and framework().tracing():
+        starts = import_module("gossip_hvd.tensorflow.step_start")
+        wanted = Values.STEP, Values.TABLES
+        return starts.ask_at_start(training.model.key, lambda: any(map(sampler.wants, wanted))) > 0
     elif of_tape:
         return True
 
@@ -175,7 +195,8 @@ def _probe(
     grads: Sequence[Any],
     variables: Sequence[Any],
     own: Sequence[Any],
-) -> Callable[[Any], None] | None:
+    due: Any,
+) -> Callable[[], None] | None:
     """Sample what an update begins with; returns what to call after it, if anything is due."""
     sampler, of_tape, sampled = training.sampler, training.owner == "tape", _sampled(training)
     found: dict[str, Any] = {}
@@ -191,10 +212,10 @@ def _probe(
     sparse = {key(v) for g, v in zip(grads, variables, strict=False) if _is_sliced(g)}
     read = [None if key(variable) in sparse else variable for variable, _ in sampled.values()]
     if sampled:
-        found["used"] = _sample_gradients(sampled, grads, variables)
-        found["before"] = _sample(sampled, read)
+        found["used"] = _when_needed(_sample_gradients, sampled, grads, variables)
+        found["before"] = _sample_if(due, sampled, read)
     if sampled and sampler.chooses_method:
-        found["own"] = _sample_gradients(sampled, own, variables)
+        found["own"] = _when_needed(_sample_gradients, sampled, own, variables)
     as_stepped = _as_stepped(training, optimizer, sampled, grads, variables, found)
     names = list(sampled)
     epsilons = [float(ml_dtypes.finfo(_dtype(v)).eps) for v, _ in sampled.values()]  # type: ignore[no-untyped-call]
@@ -214,14 +235,35 @@ def _probe(
                 sampler.stepped(as_stepped(probe, values))
         return False
 
-    def after_update(due: Any) -> None:
+    def after_update() -> None:
         if sampled:
-            found["after"] = _sample(sampled, read)
+            found["after"] = _when_needed(_sample, sampled, read)
         tried = _tried(training, optimizer) if sampled else None
         reads = [] if tried is None else version_of(tried).state(tried)
         _call_if(due, sampler, on_host, found, reads)
 
     return after_update
+
+
+def _when_needed(compute: Callable[..., Any], *arguments: Any) -> Any:
+    """Return a tensor for ``_call``; in a graph a function, so that only some steps compute it."""
+    return functools.partial(compute, *arguments) if framework().tracing() else compute(*arguments)
+
+
+def _sample_if(due: Any, sampled: Sampled, variables: Sequence[Any]) -> Any:
+    """Return a sample of the variables as they are now; in a graph zeros, unless it is ``due``."""
+    if isinstance(due, bool):
+        return _sample(sampled, variables)
+    tf = import_module("tensorflow")
+    take = _not_inlined(functools.partial(_sample, sampled, variables))
+    shape = len(sampled), len(next(iter(sampled.values()))[1])
+    return tf.cond(due, take, lambda: tf.zeros(shape, _sample_dtype(sampled)))
+
+
+def _not_inlined(trace: Callable[[], Any]) -> Any:
+    """TensorFlow visits every operation of an inlined branch, also in steps that do not take it."""
+    options = {"autograph": False, "experimental_attributes": {"_noinline": True}}
+    return import_module("tensorflow").function(trace, **options)
 
 
 def _tried(training: VariablesTraining, optimizer: Any) -> Any:
@@ -569,9 +611,7 @@ def _call_if(
         with tf.control_dependencies(uses):
             return _call(sampler, function, tensors)
 
-    # TensorFlow visits every operation of an inlined branch, also in steps that do not take it.
-    branch = tf.function(call, autograph=False, experimental_attributes={"_noinline": True})
-    done = tf.cond(due, branch, lambda: tf.constant(False))
+    done = tf.cond(due, _not_inlined(call), lambda: tf.constant(False))
     # A branch that reads variables keeps its order only with their writes. This stateful operation
     # makes later calls of Python wait for it too.
     with tf.control_dependencies([done]), tf.device("/cpu:0"):

@@ -44,6 +44,9 @@ def read_factor(model: Model) -> Any:
     if not framework().tracing():
         return ops.convert_to_tensor(read())
     tf = import_module("tensorflow")
+    if model.options.is_auto_method:  # Its gossip follows the update.
+        starts = import_module("gossip_hvd.tensorflow.step_start")
+        return tf.cast(starts.ask_at_start(model.key, read), tf.float32)
     with tf.device("/cpu:0"):
         return tf.ensure_shape(tf.numpy_function(read, [], tf.float32, stateful=True), ())
 

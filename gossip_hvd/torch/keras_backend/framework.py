@@ -20,6 +20,7 @@ from gossip_hvd.adapter.variables.framework import (
     TimedAverage,
 )
 from gossip_hvd.adapter.variables.overlap import BucketSource
+from gossip_hvd.adapter.variables.packing import Pack
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
@@ -135,6 +136,10 @@ class Torch:
         """Average the gradients over the node, all in one operation."""
         return PendingAverage(gradients, how).wait()
 
+    def packs(self, memory: Memory, gradients: Mapping[int, Any], how: NodeAverage) -> list[Pack]:
+        """Return none, since there are no graphs."""
+        return []
+
     def timed_average(self) -> TimedAverage:
         """Make the function that times the averages of one model."""
         wait = HostWait()
@@ -192,7 +197,7 @@ class Torch:
         """Return the tensors of ``trace`` if it is due, or else the others."""
         return trace() if is_due(*numbers) else dict(otherwise)
 
-    def shortcut_if(self, are_equal: Callable[[], bool]) -> Shortcut:
+    def shortcut_if(self, key: str, are_equal: Callable[[], bool]) -> Shortcut:
         """Make one that is never taken, since the program computes in its own order."""
         return lambda tensors, compute: compute(tensors)
 

@@ -38,7 +38,7 @@ def test_a_shortcut_that_is_taken_leaves_no_tensor_with_the_later_computation(is
             held.append(tf.size(tensors[0]))
             return {i: 2 * one for i, one in tensors.items()}
 
-        found = shortcut_in_graph(lambda: is_open)(tensors, doubled)
+        found = shortcut_in_graph("model", lambda: is_open)(tensors, doubled)
         assert [one.shape for one in found.values()] == [(2, 3), ()]
         return found, held[0]
 

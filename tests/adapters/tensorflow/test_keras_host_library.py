@@ -263,3 +263,25 @@ def test_the_optimizer_gets_only_the_rows_that_horovod_has_gathered(me: Rank) ->
             (mean,) = gradient(tf.constant([me.rank]))
             assert len(mean.indices) == rows
             np.testing.assert_array_equal(tf.convert_to_tensor(mean), expected)
+
+
+@on_ranks([SINGLE, UNEQUAL])
+def test_small_gradients_are_averaged_as_one_tensor_on_every_route(me: Rank) -> None:
+    horovod = import_module("horovod.tensorflow")
+    keras.utils.set_random_seed(0)
+    model = keras.Sequential([keras.Input((3,)), *(keras.layers.Dense(3) for _ in range(4))])
+    control = keras.models.clone_model(model)
+    control.set_weights(model.get_weights())
+    control.compile(keras.optimizers.SGD(0.1), "mse")
+    model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1), method="auto"), "mse")
+    rows = np.random.default_rng(0).normal(size=(8, me.size, 2, 3)).astype(np.float32)
+    mine, every = rows[:, me.rank].reshape(-1, 3), rows.reshape(-1, 3)
+    with (
+        scripted(TO_AND_FRO),
+        mock.patch.object(horovod, "allreduce", wraps=horovod.allreduce) as spy,
+    ):
+        model.fit(mine, -mine, batch_size=2, shuffle=False, verbose=0)
+    control.fit(every, -every, batch_size=2 * me.size, shuffle=False, verbose=0)
+    assert {tuple(call.args[0].shape) for call in spy.call_args_list} == {(48,)}
+    for ours, expected in zip(model.get_weights(), control.get_weights(), strict=True):
+        np.testing.assert_allclose(ours, expected, atol=1e-6)

@@ -117,6 +117,7 @@ def test_the_checks_of_a_float32_model_need_no_float64_on_its_device(me: Rank) -
     dtypes, call, every = {}, checked_steps._call, set()
 
     def noted(sampler, function, tensors):
+        tensors = {name: one() if callable(one) else one for name, one in tensors.items()}
         dtypes.update({name: f"{getattr(one, 'dtype', '')}" for name, one in tensors.items()})
         every.add(sampler)
         return call(sampler, function, tensors)

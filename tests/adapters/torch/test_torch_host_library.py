@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -369,3 +370,22 @@ def test_one_timeline_has_the_gradients_and_the_scripts_operations(me: Rank) -> 
     assert [*path.parent.glob(f"{path.name}*")] == [path]
     assert "gossip_hvd." in path.read_text()
     assert "a_metric" in path.read_text()
+
+
+@on_ranks([Job(2), UNEQUAL])
+def test_short_steps_of_a_settled_job_only_count_their_rounds(me: Rank) -> None:
+    def settled(state, review):
+        brief = review.steps._replace(step=1e-3, compute=1e-3)
+        usual = replace(state, usual=brief, timings={state.present: brief})
+        return replace(usual, is_first_look=False, rounds_to_review=20)
+
+    with mock.patch.object(policy, "update", side_effect=settled) as update:
+        run, empty = Run(me), []
+        for _ in range(45):
+            empty.append(run.train(1).gossip._model.had_empty_round)
+    # Rounds 4 and 32 compare the replicas, and eight are timed before each review.
+    assert [i for i in range(43) if empty[i]] == [3, *range(5, 15), *range(23, 32), 33, 34]
+    assert [call.args[1].number for call in update.call_args_list] == [3, 23, 43]
+    assert (run.gossip.round, run.by_host) == (45, [True] * 45)
+    assert run.error < 1e-5
+    assert run.is_equal_everywhere

@@ -143,9 +143,9 @@ class NodeReduction:
         by_torch = self._process_set is not None and self.options.as_ddp
         largest = BUCKET if by_torch else MAX_BUCKET
         total = sum(p.numel() * p.element_size() for _, p in named)
-        if self._host:  # Horovod fuses whatever is ready.
-            return max(bucket_bytes(total, BUCKET), SMALLEST_BUCKET) if by_torch else largest
-        return bucket_bytes(total, largest) if self._reducers.overlaps else largest
+        if self._host and by_torch:
+            return max(bucket_bytes(total, BUCKET), SMALLEST_BUCKET)
+        return bucket_bytes(total, largest) if self._host or self._reducers.overlaps else largest
 
     def _choose_ranks(self) -> None:
         """Let the next operations span all ranks or the node, as the model's method says."""

@@ -54,7 +54,7 @@ class SkippingScript:
 
     def hand_to_script(self) -> None:
         """Note that the gradients are the script's from now on."""
-        if self._is_on:
+        if self._is_on and not self._model.had_empty_round:
             self._reads.start(self._parameters.exchanged)
 
     def take_back(self) -> None:
