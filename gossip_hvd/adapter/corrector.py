@@ -9,6 +9,7 @@ from gossip_hvd.adapter.sampling.sampler import Subscriber, Values
 from gossip_hvd.adapter.sampling.samples import Floats, Probe
 from gossip_hvd.lr_correction.history import History, applied_multiples, measure_history
 from gossip_hvd.lr_correction.sample import NO_SAMPLE, is_bent, pack_sample, relative_step_size
+from gossip_hvd.tuning.findings import CLIPPING, Finding
 
 DOUBTS = 3
 """So many measurements in a row must leave the same question open for a warning."""
@@ -18,6 +19,7 @@ class Corrector(Subscriber):
     """Runs on the first rank of each node, and offers its samples to the engine's exchange."""
 
     topic, reads = "lr_correction", Values.STEP
+    guards_gossip = True
     _doubts = 0
 
     def start(self) -> bool:  # noqa: D102
@@ -76,10 +78,13 @@ class Corrector(Subscriber):
 
     def _note_doubt(self, doubt: str) -> None:
         self._doubts = self._doubts + 1 if doubt else 0
-        if self._doubts == DOUBTS:
+        if self._doubts != DOUBTS:
+            return
+        cause = f"it cannot tell how far all-reduce would move some parameters: {doubt}"
+        if not self.sampler.forbid_gossip(Finding(CLIPPING, self.sampler.total, cause)):
             messages.warn(
                 f"lr_correction cannot tell: {self.sampler.number}",
-                f"{self._name} cannot tell how far all-reduce would move some parameters, since "
+                "lr_correction cannot tell how far all-reduce would move some parameters, since "
                 f"{doubt}. They keep your learning rate, so their steps may be up to "
                 f"{len(self.sampler.session.cluster.nodes) ** 0.5:.1f} times shorter than with "
                 'Horovod. recipe="accurate" in place of your method needs no correction.',
@@ -87,10 +92,6 @@ class Corrector(Subscriber):
             )
 
     def on_error(self, error: Exception) -> None:  # noqa: D102
-        text = f"{self._name} measures no more, since it got {error!r}."
-        messages.warn(self.topic, text, where="job")
-
-    @property
-    def _name(self) -> str:
-        model = self.sampler.model()
-        return model.correction_name if model else "lr_correction"
+        if not self.sampler.chooses_method:  # That stops gossiping.
+            text = f"lr_correction measures no more, since it got {error!r}."
+            messages.warn(self.topic, text, where="job")

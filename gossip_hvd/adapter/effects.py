@@ -25,7 +25,6 @@ class Arguments:
 
     Attributes:
         compression: ``"none"``, ``"fp16"``, or the name of the program's own class.
-        summed: whether ``op`` is ``Sum``.
         predivide: ``gradient_predivide_factor``.
         grouped: whether there are ``groups``.
         segments: as given.
@@ -33,20 +32,25 @@ class Arguments:
     """
 
     compression: str = "none"
-    summed: bool = False
     predivide: float = 1.0
     grouped: bool = False
     segments: object = "blocks"
     ignored: tuple[str, ...] = ()
 
     @classmethod
-    def of(
-        cls, hvd: Any, compression: Any, op: Any, predivide: float, groups: Any, segments: object
-    ) -> Arguments:
-        """From the arguments themselves, and Horovod's module for their framework."""
-        kind = compression if isinstance(compression, type) else type(compression)
-        name = COMPRESSORS.get(kind.__name__, kind.__name__)
-        return cls(name, op == hvd.Sum, predivide, bool(groups), segments)
+    def of(cls, compression: Any, predivide: float, groups: Any, segments: object) -> Arguments:
+        """From the arguments themselves."""
+        name = _class_name(compression)
+        return cls(COMPRESSORS.get(name, name), predivide, bool(groups), segments)
+
+
+def is_own_compressor(compression: Any) -> bool:
+    """Return whether it is the script's own, which may do anything to a gradient."""
+    return _class_name(compression) not in COMPRESSORS
+
+
+def _class_name(value: Any) -> str:
+    return (value if isinstance(value, type) else type(value)).__name__
 
 
 def names_given(**arguments: object) -> tuple[str, ...]:
@@ -180,12 +184,6 @@ def of_horovod(
         yield f"compression {given.compression} does not shrink {what} with {name}: {advice}."
     for argument in given.ignored:
         yield f"{argument} has no effect: gradients are averaged on the device that has them."
-    if given.summed and not (needs.replicated or options.is_auto_method):
-        yield (
-            f"op=Sum does not sum over nodes with {name}, only over the ranks of each node, so the "
-            "gradient is Horovod's divided by the number of nodes. For Horovod's step size, "
-            "multiply the loss by that number."
-        )
     if siblings or options.is_auto_method:
         return
     if given.predivide != 1.0:

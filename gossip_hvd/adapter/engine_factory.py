@@ -32,6 +32,7 @@ from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.recorder import Recorder
 from gossip_hvd.tuning.config import ExchangeConfig, HostLibrary
+from gossip_hvd.tuning.evidence import EvidenceRecord
 from gossip_hvd.tuning.messages import METHOD_AUTO, RECIPE_AUTO
 from gossip_hvd.tuning.steps_needed import OptimizerKind
 
@@ -44,8 +45,7 @@ class GossipSupport(NamedTuple):
 
     Attributes:
         overlaps: whether gossip could send during backward.
-        host: returns the library that can average over all ranks; None if none can. It may
-            turn None during a job, after the same round on all ranks.
+        host: returns the library that can average over all ranks; None if none can.
     """
 
     overlaps: bool
@@ -63,6 +63,7 @@ class EngineFactory:
 
     Attributes:
         facts: what is known of the optimizer by now.
+        evidence: what limits the choice of ``method="auto"`` in all these engines.
     """
 
     def __init__(
@@ -81,7 +82,7 @@ class EngineFactory:
         self._sharded, self._corrected_model = sharded, corrected_model
         self._number = next(_numbers)
         self._new_engine = current.add_model(method, options.nan_policy)
-        self.facts = OptimizerFacts()
+        self.facts, self.evidence = OptimizerFacts(), EvidenceRecord()
         self._tuners: weakref.WeakSet[Tuner] = weakref.WeakSet()
 
     def set_facts(self, facts: OptimizerFacts) -> None:
@@ -191,7 +192,7 @@ class EngineFactory:
             host=support.host,
             number=self._number,
         )
-        return Tuner(auto, **common)
+        return Tuner(auto, evidence=self.evidence, **common)
 
     def _needs_thread(self) -> bool:
         """Return whether messages travel while the program computes, with no hooks to poll them."""

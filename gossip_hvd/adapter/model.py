@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 from gossip_hvd import messages
-from gossip_hvd.adapter.effects import Arguments
+from gossip_hvd.adapter.effects import COMPRESSORS, Arguments
 from gossip_hvd.adapter.engine_factory import EngineFactory, GossipSupport
 from gossip_hvd.adapter.first_meeting import FirstMeeting, is_broadcast_announced
 from gossip_hvd.adapter.host_reduction import HostReduction
@@ -22,7 +22,6 @@ from gossip_hvd.adapter.round_driver import RoundDriver
 from gossip_hvd.adapter.skipped_steps import SkippedSteps
 from gossip_hvd.adapter.step_listeners import (
     FirstRoundsReport,
-    GossipWarnings,
     JobListener,
     LastMerge,
     ReplicaDrift,
@@ -43,6 +42,7 @@ from gossip_hvd.job.session import shut_down_first_at_exit
 from gossip_hvd.methods import AllReduce, Method
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.transport.recorder import Recorder
+from gossip_hvd.tuning.config import ALL_REDUCES
 
 _counter = itertools.count()
 
@@ -128,7 +128,7 @@ class Model:
             corrected_model=self.number if self.corrects_lr else None,
         )
         self.driver = RoundDriver(self._record)
-        self.host, self._compresses = HostReduction(), arguments.compression == "fp16"
+        self.host, self._compression = HostReduction(), arguments.compression
         self.listeners = StepListeners(LastMerge(), JobListener(), ReplicaDrift(merging))
         self.first_meeting = FirstMeeting(keeps=current.world.rank == 0, steps_later=steps_later)
         shut_down_first_at_exit()
@@ -222,27 +222,20 @@ class Model:
     def cannot_correct_lr(self, optimizer: str, cause: str) -> None:
         """Warn that ``lr_correction`` has no effect with the optimizer of this name."""
         if self.corrects_lr:
-            self.warn_of_gossip(
+            self.object_to_gossip(
                 "lr_correction without effect",
-                f"{self.correction_name} has no effect with {optimizer}, since {cause!s:.200}. If "
+                f"it cannot correct the learning rate of {optimizer}: {cause!s:.200}",
+                f"lr_correction has no effect with {optimizer}, since {cause!s:.200}. If "
                 "it divides by the gradient's size, as Adam does, its steps are up to "
                 f"{len(self.session.cluster.nodes) ** 0.5:.1f} times shorter than with Horovod.",
             )
 
-    @property
-    def correction_name(self) -> str:
-        """What messages call ``lr_correction``, which ``method="auto"`` turns on by itself."""
-        is_implied = self.options.is_auto_method
-        return "the correction of gossip's learning rate" if is_implied else "lr_correction"
-
-    def warn_of_gossip(self, topic: str, text: str, *, once: bool = False) -> None:
-        """On rank 0, give a warning that concerns only gossip; ``method="auto"`` waits for that."""
-        if not self.options.is_auto_method:
+    def object_to_gossip(self, topic: str, cause: str, text: str, *, once: bool = False) -> None:
+        """Forbid ``method="auto"`` to gossip, for this cause; warn other methods by the text."""
+        if self.options.is_auto_method:
+            self.factory.evidence.forbid_gossip(cause)
+        else:
             messages.warn(topic, text, where="rank_0", once=once)
-            return
-        if GossipWarnings not in self.listeners:
-            self.listeners.add(GossipWarnings())
-        self.listeners[GossipWarnings].texts[topic] = text
 
     @property
     def batch_bytes(self) -> int:
@@ -261,8 +254,8 @@ class Model:
         cluster = self.session.cluster
         if self.delegated or self.uses_host:
             return 1.0
-        # A sum counts ranks by itself; all-reduce takes the mean of the nodes' sums.
-        of_sum = len(cluster.nodes) if self.may_all_reduce else 1.0
+        # A sum counts ranks by itself, and every method takes the mean over nodes.
+        of_sum = len(cluster.nodes) if self.method.needs.exchanges else 1.0
         if cluster.shares and not self.present_method.needs.replicated:  # Rounds weigh the sites.
             return of_sum / cluster.gradient_scale(self.session.node) if summed else 1.0
         return of_sum if summed else cluster.gradient_scale(self.session.node)
@@ -284,6 +277,7 @@ class Model:
     ) -> None:
         """Make the engine, or a new one for other parameters or for a saved state."""
         support = support._replace(host=self.host.library)
+        self._keep_own_compressor()
         if state is not None:  # If it is refused, the old engine stays.
             self.session.recovery.agreed_state(
                 state, self.factory.build(layout, memory, support, may_poll=False), earlier_layouts
@@ -314,6 +308,22 @@ class Model:
                 self.listeners.add(FirstRoundsReport())
             self.factory.warn_of_options(layout, delegated=self.delegated)
 
+    def _keep_own_compressor(self) -> None:
+        """Keep ``method="auto"`` to the host library, which alone sums what such a class makes."""
+        name, evidence = self._compression, self.factory.evidence
+        is_choosing = self.options.is_auto_method and not self.session.roster.stays_alone
+        if name in COMPRESSORS.values() or not is_choosing:
+            return
+        if self.host.library() is None:
+            raise ConfigError(
+                f"method 'auto' cannot apply the compression {name} between nodes, since Horovod "
+                "does not span all ranks of this job. Leave it out, and the job compresses by "
+                "itself; or name a method, which applies it to each node's mean."
+            )
+        cause = f"the script has a compression of its own, {name}"
+        evidence.forbid_gossip(cause)
+        evidence.rule_out(frozenset(ALL_REDUCES), cause)
+
     # The events of a step, in their order ------------------------------------------------------
 
     def ready(self, fields: Iterable[int], source: Source) -> None:
@@ -341,7 +351,7 @@ class Model:
             self.count_step()
         shares, data_rank = sample_weight_of(self.session).shares, self.session.roster.data_rank_of
         self.engine.samples_of = (lambda rank: shares[data_rank(rank)]) if shares else None
-        self.host.count_bytes(self.engine, compresses=self._compresses)
+        self.host.count_bytes(self.engine, compresses=self._compression == "fp16")
         by_host = self.host.current is not None
         is_plain = by_host and self.driver.is_idle and not self.ended and self._record.heard is None
         self.had_empty_round = is_plain and self.engine.count_empty_round()

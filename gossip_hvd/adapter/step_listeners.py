@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, TypeVar, cast
 
-from gossip_hvd import messages
 from gossip_hvd.adapter.broadcasts import Broadcasts
 from gossip_hvd.adapter.checks.one_model import MergedWeights, forget_merges
 from gossip_hvd.adapter.first_rounds import FirstRounds
@@ -106,25 +105,6 @@ class StartCheck(StepListener):
         """Compare once; all ranks do so in the same step."""
         model.listeners.remove(StartCheck)
         self._compare(model.engine.number)
-
-
-class GossipWarnings(StepListener):
-    """Keeps warnings that concern only gossip, until a job with ``method="auto"`` gossips.
-
-    Attributes:
-        texts: by topic.
-    """
-
-    def __init__(self) -> None:
-        self.texts: dict[str, str] = {}
-
-    def reduced(self, model: Model) -> None:
-        """Give them on rank 0 in the first step of gossip."""
-        if not model.present_method.needs.replicated:
-            model.listeners.remove(GossipWarnings)
-            for topic, text in self.texts.items():
-                text = f"method='auto' has begun to gossip, and {text}"
-                messages.warn(topic, text, where="rank_0", once=True)
 
 
 class FirstRoundsReport(StepListener):

@@ -157,6 +157,10 @@ class Device(ABC):
     can_broadcast = False
 
     @abstractmethod
+    def peaks(self, slot: str, fields: Sequence[int]) -> list[float]:
+        """Return the peak of each of these fields, none of which is empty; waits for the GPU."""
+
+    @abstractmethod
     def pinned(self, nbytes: int) -> Bytes:
         """Allocate host memory that the GPU can read and write while the host goes on."""
 

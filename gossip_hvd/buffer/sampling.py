@@ -17,7 +17,7 @@ VALUES = 16
 STEP_TENSORS, STEP_VALUES = 8, 64
 """How many tensors the sample of a step has at most, and how many values of each."""
 
-BLOCK, BLOCKS = 16, 32
+BLOCK, BLOCKS = 16, 64
 """The neighbouring values that a quantizer scales together, and the blocks in a sample of them."""
 
 

@@ -50,6 +50,7 @@ class ScriptCalls:
     Attributes:
         clock: as given.
         totals: by line, since the job began.
+        begun: counts the calls; also those that a graph is given, while it is traced.
     """
 
     def __init__(
@@ -59,6 +60,7 @@ class ScriptCalls:
     ) -> None:
         self.clock, self._announced, self._unannounced = clock, announced, 0.0
         self.totals: dict[str, CallTotal] = {}
+        self.begun = 0
 
     def seconds_waited(self) -> float:
         """Return how long this rank has waited for others, in these calls and elsewhere."""
@@ -75,6 +77,7 @@ class ScriptCalls:
         if not line:
             yield
             return
+        self.begun += 1
         began, announced = self.clock(), self._announced()
         yield
         self.add(line, self.clock() - began, self._announced() - announced)

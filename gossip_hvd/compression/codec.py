@@ -87,12 +87,19 @@ class Codec(ABC):
         gossips: whether its name is a ``wire_dtype``.
         relative: whether a message is decoded against the receiver's own values, which may fail.
         sparse: whether it leaves values out. It then belongs to a ``sparse_sum``.
+        gain: the most by which it enlarges a value before it rounds it.
     """
 
     bits: int
     gossips: ClassVar[bool] = True
     relative: ClassVar[bool] = False
     sparse: ClassVar[bool] = False
+    gain: ClassVar[float] = 1.0
+
+    @property
+    def peaks(self) -> tuple[float, float]:
+        """The range of a block's largest magnitude in which it neither vanishes nor overflows."""
+        return 2.0**-100, 2.0**110
 
     def fitted(self, chunks: Sequence[Chunk], layout: Layout | None = None) -> Codec:
         """The codec for one message with these neighbouring chunks, which have one dtype."""

@@ -63,6 +63,11 @@ class FiveLevels(BlockCodec):
         return FiveLevels(dtype_of(chunks[0].dtype).itemsize)
 
     @property
+    def peaks(self) -> tuple[float, float]:
+        """See ``Codec``."""
+        return SMALLEST, LARGEST
+
+    @property
     def loops(self) -> ctypes.CDLL | None:
         """See ``BlockCodec``."""
         return library() if self.block == 16 else None

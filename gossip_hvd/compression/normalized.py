@@ -73,6 +73,7 @@ class Normalized(FusedCodec):
     """
 
     gossips: ClassVar[bool] = False
+    gain: ClassVar[float] = 2 ** (RANGE / OCTAVE / 2)  # 1 / the least u
 
     inner: BlockCodec
 
@@ -82,6 +83,11 @@ class Normalized(FusedCodec):
     def fitted(self, chunks: Sequence[Chunk], layout: Layout | None = None) -> Normalized:
         """With blocks that fit their dtype."""
         return Normalized(cast(BlockCodec, self.inner.fitted(chunks, layout)))
+
+    @property
+    def peaks(self) -> tuple[float, float]:
+        """Those of the inner codec."""
+        return self.inner.peaks
 
     def nbytes(self, size: int) -> int:
         """Those of the inner codec, and the checksum."""

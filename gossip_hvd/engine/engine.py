@@ -477,6 +477,7 @@ class Engine:
         """Return a copy whose tuner has a saved state's choice; it is for inspection only."""
         other = copy(self)
         other.rounds, other.tuner = copy(self.rounds), copy(self.tuner)
+        other.tuner.evidence = copy(self.tuner.evidence)
         other.take_over_tuning(self.tuner.stored_in(plain), self.tuner.saved_in(plain))
         other._changes = WeightChanges(other.rounds, self._checks)
         return other

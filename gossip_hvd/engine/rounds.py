@@ -25,6 +25,7 @@ import numpy as np
 from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.arithmetic.chunks import Buffers, SentSnapshot
+from gossip_hvd.engine.arithmetic.gradient_range import gradients_fit
 from gossip_hvd.engine.arithmetic.means import update_running_rms
 from gossip_hvd.engine.flights.backward import (
     Source,
@@ -41,7 +42,7 @@ from gossip_hvd.engine.progress import CallerProgress, Progress, Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.scheduler import Action, Scheduler
 from gossip_hvd.engine.update import Update
-from gossip_hvd.engine.vote import intact_everywhere, unanimous_in_node
+from gossip_hvd.engine.vote import objections_to_mean, unanimous_in_node
 from gossip_hvd.engine.weights.vectors import Vectors
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.allreduce import AllReduce
@@ -237,16 +238,31 @@ class RoundRunner:
         if previous:
             yield from self._wait_until_applied(previous, flight)
         flight.admit_remaining()
-        if flight.spec.rules.defers_mean and not (yield from intact_everywhere(flight)):
-            yield from self._finish_without_applying(flight)
-            flight = self._start(plan, timing, context)
-            flight.admit_remaining()
+        if flight.spec.rules.defers_mean or flight.spec.quantizes_gradients:
+            flight = yield from self._valid_mean(flight, timing, context)
         # Finish it, or else the delayed round before it.
         if flight.spec.rules.ends_in_next_step:
             self._poll_in_background(flight)
             yield from self._wait_until_done(previous) if previous else ()
         else:
             yield from self._finish_flights([flight])
+
+    def _valid_mean(
+        self, flight: Flight, timing: str, context: Context
+    ) -> Generator[Subject, None, Flight]:
+        """Return the flight of a mean of gradients, or a new one if all ranks must discard it."""
+        spec, fits = flight.spec, True
+        if spec.quantizes_gradients:
+            fits = gradients_fit(spec, meanwhile=flight.poll)
+        has_changed, misfits = yield from objections_to_mean(flight, fits=fits)
+        if not (has_changed or misfits):
+            return flight
+        yield from self._finish_without_applying(flight)
+        exact = AllReduce().plan(self.state, spec.plan.number, self.ctx.node)
+        flight = self._start(exact if misfits else spec.plan, timing, context)
+        flight.spec.repeats_exactly = misfits
+        flight.admit_remaining()
+        return flight
 
     def _count_round(self, context: Context, started: RoundSpec | None) -> Round:
         """Plan the next round, unless backward has ``started`` it, and count it as sent."""

@@ -77,22 +77,25 @@ def anywhere_in_node(ctx: RankContext, sequence: int, yes: bool) -> Generator[Su
     return bool(answer[0])
 
 
-def intact_everywhere(flight: Flight) -> Generator[Subject, None, bool]:
-    """Whether all ranks still have the gradients that they have copied; the flight goes on.
+def objections_to_mean(
+    flight: Flight, *, fits: bool
+) -> Generator[Subject, None, tuple[bool, bool]]:
+    """Return whether any rank's gradients have changed since they left, and whether any misfit.
 
-    The ranks of a node vote, and each tells its counterparts in all other nodes.
+    The ranks of a node vote, and each tells its counterparts in all other nodes. The flight goes
+    on meanwhile. ``fits`` says whether this rank's gradients are within the codec's range.
     """
     ctx, sequence, stage = flight.spec.ctx, flight.spec.sequence, flight.spec.plan.stages[0]
-    intact = [flight.ready is None or flight.ready.source.intact]
-    changed = np.logical_not((yield from unanimous_in_node(ctx, sequence, intact, flight.poll)))
+    answers = [flight.ready is None or flight.ready.source.intact, fits]
+    found = np.logical_not((yield from unanimous_in_node(ctx, sequence, answers, flight.poll)))
     tag = tag_of("note", sequence, 1, 1)
-    sources = [note.peer for note in notes_to_receive(ctx, rooms_for_notes(stage, changed), tag)]
-    destinations = [note.peer for note in notes_to_send(ctx, stage, changed, tag)]
+    sources = [note.peer for note in notes_to_receive(ctx, rooms_for_notes(stage, found), tag)]
+    destinations = [note.peer for note in notes_to_send(ctx, stage, found, tag)]
     vote = Agreement(ctx, sequence, "end backward", in_node=False)
-    for _ in vote.largest(changed, tag, sources, destinations):
+    for _ in vote.largest(found, tag, sources, destinations):
         flight.poll()
         yield flight
-    return not changed[0]
+    return bool(found[0]), bool(found[1])
 
 
 def largest_everywhere(

@@ -15,10 +15,14 @@ import horovod.tensorflow as horovod
 import numpy as np
 import tensorflow as tf
 
+from gossip_hvd.adapter.effects import is_own_compressor
+from gossip_hvd.adapter.fp16_range import leaves_fp16
 from gossip_hvd.adapter.variables.framework import NodeAverage
-from gossip_hvd.adapter.variables.host_routes import HostRoutes, routed
+from gossip_hvd.adapter.variables.host_routes import EXACT, FP16, HostRoutes, routed
+from gossip_hvd.adapter.variables.packing import unpacked
 from gossip_hvd.buffer.layout import bucket_bytes, bucket_starts
 from gossip_hvd.job import session
+from gossip_hvd.tensorflow.graphs import not_inlined
 from gossip_hvd.tensorflow.operations.dispatch import count_in, gathered, reducible
 from gossip_hvd.tensorflow.operations.folding import not_constant
 from gossip_hvd.tensorflow.step_start import ask_at_start
@@ -37,8 +41,31 @@ def average_gradients(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
     if how.sparse_as_dense:
         gradients = [tf.convert_to_tensor(g) for g in gradients]
     if how.routes is None or tf.executing_eagerly():
-        return _average(gradients, routed(how))
+        return _average_in_range(gradients, routed(how))
     return _average_by_route(gradients, how, how.routes)
+
+
+def _average_in_range(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
+    """Average now; the gradients that leave the range of the job's fp16 keep their dtype."""
+    if how.exact is None or how.process_set is None:
+        return _average(gradients, how)
+    misfits, result = _outside_fp16(gradients, how, how.prefix).numpy(), list(gradients)
+    for route, are_misfits in ((how, False), (how.exact, True)):
+        places = [i for i, misfit in enumerate(misfits) if misfit == are_misfits]
+        some = replace(route, names=tuple(how.names[i] for i in places), groups=0)
+        for i, mean in zip(places, _average([gradients[i] for i in places], some), strict=True):
+            result[i] = mean
+    return result
+
+
+def _outside_fp16(gradients: Sequence[Any], how: NodeAverage, name: str) -> Any:
+    """Return for each gradient whether it leaves that range on any rank; sparse ones are exact."""
+    dense = (tf.zeros([]) if isinstance(g, tf.IndexedSlices) else _wide(g) for g in gradients)
+    peaks = tf.stack([tf.cast(tf.reduce_max(tf.abs(one)), tf.float64) for one in dense])
+    leaves = leaves_fp16(how.weight * peaks, how.process_set.size(), how.predivide)
+    flags = not_constant(tf.cast(leaves, tf.float32))
+    arguments = {"op": horovod.Sum, "process_set": how.process_set, "ignore_name_scope": True}
+    return horovod.allreduce(flags, name=f"{name}_range", **arguments) > 0
 
 
 def _average_by_route(gradients: Sequence[Any], how: NodeAverage, routes: HostRoutes) -> list[Any]:
@@ -56,10 +83,25 @@ def _average_by_route(gradients: Sequence[Any], how: NodeAverage, routes: HostRo
         names, groups = tuple(how.names[i] for i in bundle), int(bool(how.groups))
         return _average(some, replace(one, names=names, groups=groups))
 
+    def route_in_range(bundle: list[int]) -> Any:
+        """Return the route; the exact one in place of fp16 if a gradient leaves its range."""
+        halved = branches[FP16][0]
+        is_dense = not isinstance(gradients[bundle[0]], tf.IndexedSlices)
+        if halved.exact is None or halved.process_set is None or not is_dense:
+            return route
+
+        def checked() -> Any:
+            tensors = unpacked({how.fields[i]: gradients[i] for i in bundle}, how.packs).values()
+            name = f"{halved.prefix}_{how.names[bundle[0]]}"
+            return tf.where(tf.reduce_any(_outside_fp16([*tensors], halved, name)), EXACT, FP16)
+
+        return tf.cond(tf.equal(route, FP16), not_inlined(checked), lambda: route)
+
     result, before = list(gradients), list[Any]()
     for bundle in _bundles(gradients, how):
         with tf.control_dependencies(before):
-            averaged = tf.switch_case(route, [partial(average, bundle, *one) for one in branches])
+            chosen = route_in_range(bundle)
+            averaged = tf.switch_case(chosen, [partial(average, bundle, *one) for one in branches])
         before = tf.nest.flatten(averaged, expand_composites=True) if how.in_order else []
         for i, gradient in zip(bundle, averaged, strict=True):
             result[i] = gradient
@@ -101,6 +143,11 @@ def _average(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
             before = list(averaged) if how.in_order else []
             for i, gradient in zip(group, averaged, strict=True):
                 result[i] = gradient
+    elif is_own_compressor(how.compression) and session.current().world.size > 1:
+        compress, decompress = how.compression.compress, how.compression.decompress
+        for i, gradient in enumerate(gradients):  # The mean of one rank is its own gradient.
+            if not isinstance(gradient, tf.IndexedSlices):
+                result[i] = _narrow(decompress(*compress(_wide(gradient))), gradient.dtype)
     if how.factor != 1.0:
         result = [scaled(gradient, np.float64(how.factor)) for gradient in result]
     return result

@@ -72,3 +72,8 @@ def start_of_backward(gradients: Sequence[Any]) -> list[Any]:
     batches = [one for one in graph.get_operations() if one.type.startswith("IteratorGetNext")]
     arguments = [tensor for tensor in graph.inputs if tensor.dtype != tf.resource]
     return [*first, *batches, *arguments]
+
+
+def not_inlined(trace: Callable[[], Any]) -> Any:
+    """Return a branch that is one operation; each step visits all operations of an inlined one."""
+    return tf.function(trace, autograph=False, experimental_attributes={"_noinline": True})

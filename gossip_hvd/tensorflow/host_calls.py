@@ -18,6 +18,7 @@ from tensorflow.python.ops import control_flow_util
 from gossip_hvd.adapter.variables.framework import Action, Compute, Shortcut
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import GRADIENTS
+from gossip_hvd.tensorflow.graphs import not_inlined
 from gossip_hvd.tensorflow.step_start import ask_at_start
 from gossip_hvd.tensorflow.variable_memory import Pack, TensorFlowMemory, native
 
@@ -109,9 +110,7 @@ def branch_on_host(
     if tf.executing_eagerly():
         return trace() if is_due(*map(float, numbers)) else dict(otherwise)
     (answer,) = _call(lambda *values: np.bool_(is_due(*map(float, values))), numbers, [tf.bool])
-    # TensorFlow visits every operation of an inlined branch, also in steps that do not take it.
-    options = {"autograph": False, "experimental_attributes": {"_noinline": True}}
-    apart, parts = tf.function(lambda: _parts_of(trace()), **options), _parts_of(otherwise)
+    apart, parts = not_inlined(lambda: _parts_of(trace())), _parts_of(otherwise)
     # A condition needs a result even if ``trace`` has none.
     results, _ = tf.cond(
         tf.ensure_shape(answer, ()), lambda: (apart(), answer), lambda: (parts, answer)

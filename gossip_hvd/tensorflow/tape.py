@@ -88,7 +88,7 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
         device_sparse: Horovod's argument; without effect.
         compression: of gradients on the way: ``hvd.Compression.none`` (the default) or ``fp16``.
         sparse_as_dense: whether to average sparse gradients, of embeddings say, as dense ones.
-        op: ``hvd.Average`` (the default) or ``hvd.Sum``, over a node; with all-reduce, over all.
+        op: ``hvd.Average`` (the default) or ``hvd.Sum``, as over all ranks.
         gradient_predivide_factor: a number f: gradients are divided by f before they are added, and
             the average is multiplied by f.
         num_groups: in how many groups gradients are averaged, each as one operation; 0 leaves the

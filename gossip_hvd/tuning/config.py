@@ -18,6 +18,9 @@ ALL_REDUCES = {row.name: row for row in CHOICES if row.method.needs.replicated}
 HOST, HOST_FP16, EXACT = "host", "host-fp16", "allreduce"
 HOST_ALL_REDUCES = {HOST: HostAllReduce(), HOST_FP16: HostAllReduce(fp16=True)}
 
+LOSSY = frozenset({HOST_FP16, *ALL_REDUCES} - {EXACT})
+"""The all-reduces that round gradients."""
+
 
 class HostLibrary(NamedTuple):
     """The library with which the unchanged script would average its gradients.

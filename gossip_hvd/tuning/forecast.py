@@ -14,8 +14,9 @@ from gossip_hvd.methods.drift_correction import DriftCorrection
 from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.tuning.config import ExchangeConfig, HostLibrary, candidates
 from gossip_hvd.tuning.estimates import Estimates
+from gossip_hvd.tuning.evidence import Evidence
 from gossip_hvd.tuning.measurements import RecentSteps
-from gossip_hvd.tuning.policy import TRIAL, Evidence, PolicyState, Review, update
+from gossip_hvd.tuning.policy import TRIAL, PolicyState, Review, update
 from gossip_hvd.tuning.step_time import StepModel
 from gossip_hvd.tuning.steps_needed import DRIFT_CORRECTION_PAYS, OptimizerKind
 

@@ -19,8 +19,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from gossip_hvd.tuning.config import EXACT, ExchangeConfig
+from gossip_hvd.tuning.config import EXACT, LOSSY, ExchangeConfig
 from gossip_hvd.tuning.estimates import Estimates
+from gossip_hvd.tuning.evidence import Evidence
 from gossip_hvd.tuning.measurements import RecentSteps
 from gossip_hvd.tuning.probing import rounds_between_probes
 from gossip_hvd.tuning.rule import BRIEF, TOLERANCE, select
@@ -58,20 +59,6 @@ MOST_ROUNDS = 100
 
 DRIFT = 3.0
 """A review costs nodes that have drifted apart about so many of a step's waits for many peers."""
-
-
-class Evidence(NamedTuple):
-    """What the checks have found out about the script and its data.
-
-    Attributes:
-        is_shuffled: whether the nodes' gradients are known to differ only by noise.
-        forbids_gossip: whether gossip would learn less than all-reduce, or break the script.
-        ruled_out: the all-reduces that the job must not use, such as those with too few bits.
-    """
-
-    is_shuffled: bool = False
-    forbids_gossip: bool = False
-    ruled_out: frozenset[str] = frozenset()
 
 
 class Review(NamedTuple):
@@ -145,6 +132,8 @@ def update(state: PolicyState, review: Review) -> PolicyState:
     estimates = Estimates(review.job, state.timings)
     if state.is_first_look and not _is_evidently_slow(state, estimates):
         return _after_first_look(before)
+    if state.is_first_look and _awaits_sample(review) and state.present == state.kept:
+        return replace(before, rounds_to_review=1)
     if _needs_more_steps(state, review, estimates):
         return replace(state, is_first_look=False, rounds_to_review=TRIAL)
 
@@ -214,6 +203,12 @@ def _is_evidently_slow(state: PolicyState, estimates: Estimates) -> bool:
     return shortest > EVIDENT * estimates.cost(kept) + BRIEF
 
 
+def _awaits_sample(review: Review) -> bool:
+    """Whether the first verdict on fewer bits is likely to come within a step or two."""
+    evidence = review.evidence
+    return evidence.unproven == LOSSY and not evidence.ruled_out and review.number < TRIAL
+
+
 def _after_first_look(state: PolicyState) -> PolicyState:
     return replace(state, is_first_look=False, rounds_to_review=TRIAL - state.rounds_to_review)
 
@@ -270,7 +265,7 @@ def _obey_evidence(state: PolicyState, review: Review, estimates: Estimates) -> 
 def _is_allowed(config: ExchangeConfig, review: Review) -> bool:
     if review.job.chooses_method and not config.method:
         return not review.evidence.forbids_gossip
-    return config.method not in review.evidence.ruled_out
+    return config.method not in review.evidence.ruled_out | review.evidence.unproven
 
 
 def _may_keep(config: ExchangeConfig, review: Review) -> bool:
@@ -303,7 +298,9 @@ def _next_trial(state: PolicyState, review: Review, estimates: Estimates) -> Exc
     wanted = select({one: estimates.cost(one) for one in first})
     if _may_keep(wanted, review):
         return wanted
-    return _for_verdict(state, allowed) if is_affordable else None
+    if is_affordable and state.kept.is_host:
+        return _for_verdict(state, allowed)
+    return select({one: estimates.cost(one) for one in cheap}) if cheap else None
 
 
 def _for_verdict(state: PolicyState, allowed: list[ExchangeConfig]) -> ExchangeConfig | None:

@@ -1,7 +1,7 @@
 """Estimates from samples of gradients whether an all-reduce has too few bits for a job.
 
 The batches put noise into the mean gradient anyway. A quantizer does no harm while its error is
-small against that noise, so its *excess* is
+small against that noise. So its *excess* is that of the sampled tensor in which this is largest:
 
     Σ w (quantized mean − exact mean)² / Σ w (variance of the mean)
 
@@ -10,11 +10,16 @@ variance is that between the nodes, less what persists of each node's deviation,
 do not count as noise. The plain relative error tells nothing: in 4 bits it is the same for a
 transformer, which loses nothing, and for raw features under Adam, whose loss doubles.
 
+A normalized codec begins without a running RMS, so its first step has the error of a plain one.
+Adam's second moment keeps that error for hundreds of steps, in which the small values then learn
+more slowly. So a part of it counts too.
+
 Samples are whole blocks of neighbouring values, with the axes step, node, tensor and value.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import numpy as np
@@ -23,23 +28,32 @@ from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.sampling import BLOCK
 from gossip_hvd.compression.codec import Codec, key_of
-from gossip_hvd.compression.normalized import stored_squares
+from gossip_hvd.compression.normalized import LARGEST, Normalized, stored_squares
 
-LIMIT = 0.5
-"""A larger excess has cost accuracy in all jobs that were simulated."""
+LIMIT, PROOF = 0.5, 0.4
+"""An excess above the first has cost accuracy in the jobs of ``benchmarks.error_check``. One below
+the second shows that a codec fits."""
 
 LEAST_NOISE = 1 / 3
 """The noise counts as at least this part of RMS². Where the nodes nearly agree, an error that is
 small against the gradient itself has cost little, and it shrinks as the gradient does."""
 
 LARGEST_SHARE = 16.0
-"""The most that one value counts, in units of its RMS²: Adam's RMS grows with a larger error."""
+"""The most that one value counts, in units of its RMS²: by then it hardly learns at all."""
 
-FEWEST_GRADIENTS, FEWEST_VALUES = 8, 32
-"""A value counts if so many of its samples are not zero, and a verdict needs so many values."""
+FIRST_STEP = 1 / 64
+"""The weight of the error that a normalized codec has in its first step."""
 
-FP16_SMALL, FP16_LARGE = 2.0**-22, 65504 / 16
-"""Four steps of float16's smallest numbers, and a sum that leaves little room for larger ones."""
+ROUNDINGS = 64
+"""Each value is rounded about so often, over all steps and nodes. Random rounding seldom moves a
+small value, and then far, so fewer roundings would miss its error."""
+
+FEWEST_GRADIENTS, FEWEST_VALUES = 6, 16
+"""A value with fewer samples that are not zero gets the RMS of its block. A tensor counts if so
+many of its values have a sample."""
+
+FP16_STEP, FP16_LARGE = 2.0**-24, 65504 / 16
+"""float16's smallest number, and a sum that leaves little room for larger ones."""
 
 
 class GradientSamples:
@@ -47,64 +61,77 @@ class GradientSamples:
 
     Args:
         samples: all finite.
-        sizes: the numbers of values of the whole tensors.
         is_linear: whether the optimizer's step is proportional to the gradient.
     """
 
-    def __init__(self, samples: Array, sizes: Sequence[int], *, is_linear: bool) -> None:
+    def __init__(self, samples: Array, *, is_linear: bool) -> None:
         # All steps count alike, whatever their loss scale.
         _, exponents = np.frexp(
             [np.median(abs(one[one != 0])) if one.any() else 1 for one in samples]
         )
-        self._gradients = gradients = np.ldexp(samples, -exponents[:, None, None, None])
-        self._mean, nodes = gradients.mean(axis=1, keepdims=True), gradients.shape[1]
-        self._noise = (gradients - self._mean).var(axis=0, ddof=1).sum(axis=0) / nodes / (nodes - 1)
-        self._squares = np.maximum(np.mean(self._mean**2, axis=(0, 1)), self._noise)
-        is_counted = np.count_nonzero(gradients, axis=(0, 1)) >= FEWEST_GRADIENTS
-        is_counted &= self._noise > 1e-12 * self._squares
-        self._tolerated = np.maximum(self._noise, LEAST_NOISE * self._squares)
-        self._weights, self._is_linear = is_counted * np.array(sizes)[:, None], is_linear
+        gradients = np.ldexp(samples, -exponents[:, None, None, None])
+        (steps, nodes, *_), mean = gradients.shape, gradients.mean(axis=1, keepdims=True)
+        noise = (gradients - mean).var(axis=0, ddof=1).sum(axis=0) / nodes / (nodes - 1)
+        squares = np.maximum(np.mean(mean**2, axis=(0, 1)), noise)
+        seen = np.count_nonzero(gradients, axis=(0, 1))
+        is_rare = seen < FEWEST_GRADIENTS
+        self._squares = squares = np.where(is_rare, _block_means(squares), squares)
+        tolerated = np.maximum(np.where(is_rare, _block_means(noise), noise), LEAST_NOISE * squares)
+        self._is_counted = (seen > 0) & (np.count_nonzero(seen, axis=1) >= FEWEST_VALUES)[:, None]
+        self._units = np.where(self._is_counted & (not is_linear), squares, 1.0)
+        self._tolerated, self._is_linear = self._is_counted * tolerated / self._units, is_linear
+        self._gradients = np.tile(gradients, (math.ceil(ROUNDINGS / steps / nodes), 1, 1, 1))
+        self._mean = self._gradients.mean(axis=1, keepdims=True)
 
     def excess(self, there: Codec, back: Codec) -> float:
-        """Return that of the codecs for gradients and for their mean; 0 if too little is known."""
-        if np.count_nonzero(self._weights) < FEWEST_VALUES:
-            return 0.0
-        received = self._quantized(there, self._gradients)
-        received[:, 0] = self._gradients[:, 0]  # An owner does not quantize its own gradient.
-        result = self._quantized(back, received.mean(axis=1, keepdims=True))
-        error, noise = np.mean((result - self._mean) ** 2, axis=(0, 1)), self._tolerated
-        if not self._is_linear:
-            squares = np.where(self._weights, self._squares, 1)
-            error, noise = np.minimum(error / squares, LARGEST_SHARE), noise / squares
-        return float(np.sum(self._weights * error) / np.sum(self._weights * noise))
-
-    def _quantized(self, codec: Codec, values: Array) -> Array:
-        by_tensor = np.moveaxis(values, 2, 0)  # Then no block has values of two tensors.
-        blocks = self._mean.reshape(len(self._mean), len(by_tensor), -1, BLOCK)
+        """Return that of the codecs for gradients and for their mean; NaN if nothing is known."""
+        if not self._is_counted.any():
+            return math.nan
+        blocks = self._mean.reshape(len(self._mean), len(self._squares), -1, BLOCK)
         has_history = blocks.any(axis=3).all(axis=0).repeat(BLOCK, axis=1)  # as in ``Normalized``
-        squares = np.broadcast_to((has_history * self._squares)[:, None, None], by_tensor.shape)
-        codec = codec.fitted([Chunk(0, 0, 0, 4 * values.size, "float32")])
-        key = key_of(0, values.shape[1], 0)
-        found = codec.quantized(by_tensor.ravel(), key, 0, stored_squares(squares.ravel()))
-        return np.moveaxis(found.reshape(by_tensor.shape), 0, 2).astype(np.float64)
+        error = self._error(there, back, has_history * self._squares)
+        if isinstance(there, Normalized) and not self._is_linear:
+            error += FIRST_STEP * self._error(there, back, 0 * self._squares)
+        shares = error if self._is_linear else np.minimum(error / self._units, LARGEST_SHARE)
+        counted = self._is_counted.any(axis=1)
+        errors = (self._is_counted * shares).sum(axis=1)[counted]
+        return float(np.max(errors / self._tolerated.sum(axis=1)[counted]))
+
+    def _error(self, there: Codec, back: Codec, squares: Array) -> Array:
+        """Return the mean squared error of each value, given the running mean squares."""
+        received = _quantized(there, self._gradients, squares)
+        received[:, 0] = self._gradients[:, 0]  # An owner does not quantize its own gradient.
+        result = _quantized(back, received.mean(axis=1, keepdims=True), squares)
+        error: Array = np.mean((result - self._mean) ** 2, axis=(0, 1))
+        return error
+
+
+def _quantized(codec: Codec, values: Array, squares: Array) -> Array:
+    codec = codec.fitted([Chunk(0, 0, 0, 4 * values.size, "float32")])
+    stored = np.broadcast_to(stored_squares(squares.clip(max=LARGEST**2)), values.shape).ravel()
+    found = codec.quantized(values.ravel(), key_of(0, values.shape[1], 0), 0, np.array(stored))
+    return found.reshape(values.shape).astype(np.float64)
+
+
+def _block_means(values: Array) -> Array:
+    means: Array = values.reshape(len(values), -1, BLOCK).mean(axis=2).repeat(BLOCK, axis=1)
+    return means
 
 
 def why_not_fp16(samples: Array, sizes: Sequence[int], ranks: int, *, is_linear: bool) -> str:
     """Return a clause if the gradients leave the range of float16; empty if they do not.
 
     Args:
-        samples: of one node or of the mean, with their loss scale; they lack the axis of nodes.
+        samples: with their loss scale; some are not zero.
         sizes: the numbers of values of the whole tensors.
-        ranks: whose gradients are summed.
+        ranks: whose gradients are summed; NCCL divides by their number first.
         is_linear: whether the optimizer's step is proportional to the gradient.
     """
     if (largest := ranks * np.abs(samples).max()) > FP16_LARGE:
         return f"sums of gradients reach {largest:.2g}, which may overflow in fp16"
-    squares = np.mean(samples**2, axis=0)
+    squares = np.mean(samples**2, axis=(0, 1))
     weights = (squares > 0) * np.array(sizes)[:, None]
-    if np.count_nonzero(weights) < FEWEST_VALUES:  # They may have been rounded to zero.
-        return "nearly all sampled gradients are zero, and may be too small for fp16"
     if is_linear:
         squares = np.full_like(squares, np.average(squares, weights=weights))
-    share = np.average(squares < FP16_SMALL**2, weights=weights)
+    share = np.average(squares < (max(4, ranks) * FP16_STEP) ** 2, weights=weights)
     return f"{share:.0%} of the gradients are too small for fp16" if share > LIMIT / 4 else ""

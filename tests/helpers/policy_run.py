@@ -7,8 +7,9 @@ from itertools import groupby
 from gossip_hvd.engine.autotune.step_window import StepWindow
 from gossip_hvd.methods import Crossover
 from gossip_hvd.tuning.config import ExchangeConfig, HostLibrary, candidates
+from gossip_hvd.tuning.evidence import Evidence
 from gossip_hvd.tuning.measurements import RoundTimes
-from gossip_hvd.tuning.policy import Evidence, PolicyState, Review, update
+from gossip_hvd.tuning.policy import PolicyState, Review, update
 from gossip_hvd.tuning.step_time import StepModel, after_first_gradient
 
 BOTH, RECIPE = ExchangeConfig("auto", "auto"), ExchangeConfig("auto", "auto", "auto")

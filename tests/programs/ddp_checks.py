@@ -19,7 +19,10 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 from scripted import scripted
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import (
+    fp16_compress_hook,
+    fp16_compress_wrapper,
+)
 from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd import ConfigError
@@ -167,6 +170,10 @@ def allreduce_is_ddp() -> None:
         ]
 
 
+def sum_hook(state, bucket):
+    return dist.all_reduce(bucket.buffer(), async_op=True).get_future().then(lambda f: f.value()[0])
+
+
 @check
 def auto_with_the_host_library_is_ddp() -> None:
     for habit, net, passes in (
@@ -191,14 +198,18 @@ def auto_with_the_host_library_is_ddp() -> None:
     theirs[0].register_comm_hook(None, fp16_compress_hook)
     ours[0].register_comm_hook(None, fp16_compress_hook)
     with scripted({1: "host-fp16"}):
-        with warned("method='auto' sends fewer bytes by itself"):
-            ddp.attach(*ours, method="auto")
+        ddp.attach(*ours, method="auto")
         for run in (theirs, ours):
             train(*run)
     torch.testing.assert_close(
         *(flat(m.parameters()) for m, _ in (ours, theirs)), atol=1e-3, rtol=0
     )
     assert all(torch.equal(p.grad, p.grad.half().float()) for p in ours[0].parameters())
+    for hook in (sum_hook, fp16_compress_wrapper(sum_hook)):
+        model, optimizer = made()
+        model.register_comm_hook(None, hook)
+        with refused("communication hook"):
+            ddp.attach(model, optimizer, method="auto")
 
 
 @check

@@ -10,10 +10,11 @@ from repeats import repeats
 
 from gossip_hvd.methods import Crossover, method_of
 from gossip_hvd.tuning.choices import suitable
-from gossip_hvd.tuning.config import ExchangeConfig, candidates
+from gossip_hvd.tuning.config import LOSSY, ExchangeConfig, candidates
+from gossip_hvd.tuning.evidence import Evidence
 from gossip_hvd.tuning.forecast import forecast
 from gossip_hvd.tuning.measurements import Lateness
-from gossip_hvd.tuning.policy import TRIAL, Evidence, while_out_of_data
+from gossip_hvd.tuning.policy import TRIAL, while_out_of_data
 from gossip_hvd.tuning.step_time import StepModel
 from gossip_hvd.tuning.steps_needed import GOSSIP_STEPS, GossipSteps, OptimizerKind
 
@@ -267,3 +268,15 @@ def test_short_steps_leave_the_checks_time_for_their_verdict():
 def test_reviews_become_rare():
     run = Run(link(0.05, 0.001)).train(10 * TRIAL + 300)
     assert run.state.rounds_to_review == 100
+
+
+def test_no_lossy_candidate_runs_before_a_sample_has_shown_that_it_fits():
+    run = Run(link(1.0, 20.0, nodes=4), evidence=Evidence(False, True, unproven=LOSSY)).train(4)
+    run.evidence = Evidence(False, True, unproven=LOSSY - {FOUR_BITS})
+    assert run.train(200).ran[:6] == 5 * ["host"] + [FOUR_BITS]
+    assert LOSSY & {*run.ran} == {FOUR_BITS}
+
+
+def test_without_a_verdict_on_the_data_late_machines_do_not_keep_the_job_from_fewer_bits():
+    run = Run(link(0.3, 1.0, nodes=4, late=STALLS), evidence=Evidence()).train(500)
+    assert run.ran[-1] in LOSSY - {"host-fp16"}

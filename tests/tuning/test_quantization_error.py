@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from gossip_hvd.methods import RotatedAllReduce, RoundedAllReduce
-from gossip_hvd.tuning.quantization_error import LIMIT, GradientSamples, why_not_fp16
+from gossip_hvd.tuning.quantization_error import LIMIT, PROOF, GradientSamples, why_not_fp16
 
 SHAPE, SIZES = (8, 8, 2, 256), (50_000, 5_000)
-RAW = np.resize([100.0] + [1.0] * 15, 256)
+RAW = np.resize([40.0] + [1.0] * 15, 256)
 METHODS = {
     "7": RoundedAllReduce(),
     "4": RoundedAllReduce(4),
@@ -25,7 +25,7 @@ def noise(seed=0, shape=SHAPE):
 
 
 def too_coarse(gradients, *, is_linear=False):
-    samples = GradientSamples(gradients, SIZES, is_linear=is_linear)
+    samples = GradientSamples(gradients, is_linear=is_linear)
     return {name for name, method in METHODS.items() if samples.excess(*method.codecs) > LIMIT}
 
 
@@ -33,15 +33,28 @@ def too_coarse(gradients, *, is_linear=False):
 def test_raw_features_need_normalization_under_adam_only(nodes):
     gradients = noise(shape=(8, nodes, 2, 256))
     assert too_coarse(gradients) == {"2"}
-    assert too_coarse(RAW * gradients) == {"7", "4", "2", "rotated"}
+    assert too_coarse(RAW * gradients) == {"4", "2", "rotated"}
     assert too_coarse(RAW * gradients, is_linear=True) == {"2"}
 
 
-def test_a_tensor_counts_by_its_size_and_a_step_not_by_its_loss_scale():
-    in_small_tensor = noise() * np.stack([np.ones(256), RAW**0.5])
-    assert "4" not in too_coarse(in_small_tensor)
-    assert "4" in too_coarse(in_small_tensor[:, :, ::-1])
+def test_each_tensor_counts_by_itself_and_a_step_not_by_its_loss_scale():
+    in_one_tensor = noise() * np.stack([np.ones(256), RAW / 2])
+    assert "4" in too_coarse(in_one_tensor)
+    assert "4" in too_coarse(in_one_tensor[:, :, ::-1])
     assert too_coarse(noise() * 16.0 ** np.arange(-4, 4)[:, None, None, None]) == {"2"}
+
+
+@pytest.mark.parametrize("nodes", [2, 8])
+def test_candidates_rank_as_their_losses_do_where_features_are_300_times_the_others(nodes):
+    """The order is that of ``benchmarks.error_check``, for a linear fit."""
+    samples = GradientSamples(
+        np.minimum(RAW**2, 300) * noise(shape=(8, nodes, 2, 256)), is_linear=False
+    )
+    excesses = [
+        samples.excess(*METHODS[name].codecs) for name in ("levels", "normalized", "7", "4")
+    ]
+    assert excesses == sorted(excesses)
+    assert excesses[1] > 2 * LIMIT
 
 
 def test_what_persists_of_a_nodes_deviation_is_no_noise():
@@ -51,10 +64,11 @@ def test_what_persists_of_a_nodes_deviation_is_no_noise():
     assert "4" not in too_coarse(8 * noise(), is_linear=True)
 
 
-def test_equal_gradients_zeros_and_rare_rows_give_no_verdict():
+def test_rare_rows_and_equal_gradients_get_a_verdict_and_zeros_none():
     is_used = np.random.default_rng(1).random((*SHAPE[:3], 16)).repeat(16, axis=3) < 0.02
-    for gradients in (RAW * noise()[:, :1].repeat(8, axis=1), 0 * noise(), is_used * noise()):
-        assert not too_coarse(gradients)
+    for gradients in (noise()[:, :1].repeat(8, axis=1), is_used * noise()):
+        assert GradientSamples(gradients, is_linear=False).excess(*METHODS["4"].codecs) < PROOF
+    assert np.isnan(GradientSamples(0 * noise(), is_linear=False).excess(*METHODS["4"].codecs))
 
 
 @pytest.mark.parametrize(
@@ -64,11 +78,10 @@ def test_equal_gradients_zeros_and_rare_rows_give_no_verdict():
         ((1e-7, 1), False, "91% of the gradients are too small"),
         ((1e-7, 1), True, ""),
         ((1e-7, 1e-7), True, "100% of the gradients are too small"),
-        ((0, 0), True, "are zero"),
         ((1, 500), True, "may overflow"),
     ],
 )
 def test_the_range_of_fp16(sizes, is_linear, words):
-    found = why_not_fp16(noise()[:, 0] * np.array(sizes)[:, None], SIZES, 8, is_linear=is_linear)
+    found = why_not_fp16(noise() * np.array(sizes)[:, None], SIZES, 8, is_linear=is_linear)
     assert words in found
     assert bool(found) == bool(words)

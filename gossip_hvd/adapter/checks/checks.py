@@ -7,6 +7,8 @@ from collections.abc import Iterable
 from gossip_hvd import messages
 from gossip_hvd.adapter.checks.check import Check
 from gossip_hvd.adapter.checks.data_skew import DataSkew
+from gossip_hvd.adapter.checks.finite_weights import FiniteWeights
+from gossip_hvd.adapter.checks.gossip_guards import BentGradients, WeightEdits
 from gossip_hvd.adapter.checks.hyperparameters import Hyperparameters
 from gossip_hvd.adapter.checks.late_machines import LateMachines
 from gossip_hvd.adapter.checks.link_wait import LinkWait
@@ -28,7 +30,10 @@ from gossip_hvd.settings import setting
 CHECKS: tuple[type[Check], ...] = (
     Replicas,
     Hyperparameters,
+    FiniteWeights,
     SharedUpdates,
+    WeightEdits,
+    BentGradients,
     DataSkew,
     ShortSteps,
     RareRows,
@@ -65,6 +70,10 @@ class Checks:
         """Add a check at the end of the list; a framework adds those that only it has."""
         self.each[type(check)] = check
         self.sampler.subscribe(check)
+
+    def remove(self, kind: type[Check]) -> None:
+        """End the check of this class."""
+        self.sampler.unsubscribe(self.each[kind])
 
     @property
     def replicas(self) -> Replicas:

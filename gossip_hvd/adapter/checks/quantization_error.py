@@ -1,11 +1,9 @@
 """Finds out which quantized all-reduces have too few bits for this job, for as long as it runs.
 
-Each node sends rank 0 a few blocks of its own gradient: in the first steps of all-reduce, and then
-now and again. Rank 0 puts them through the codecs (``tuning/quantization_error.py``). So under
-``method="auto"`` one sample judges all candidates, also those that have never run.
-
-Only the range of the values decides on fp16. Rank 0 needs no other node for that, so this part goes
-on while the host library sums in fp16, although that hides a node's own gradient.
+The first rank of each node sends rank 0 a few blocks of its gradient: in the first steps of any
+all-reduce, and then now and again. Rank 0 puts them through the codecs
+(``tuning/quantization_error.py``). So under ``method="auto"`` one sample judges all candidates
+before they run: none runs until a sample has shown that it fits, and a later one may rule it out.
 """
 
 from __future__ import annotations
@@ -21,12 +19,15 @@ from gossip_hvd.adapter.checks.check import Check
 from gossip_hvd.adapter.sampling.sampler import Values
 from gossip_hvd.adapter.sampling.samples import Floats, GradientBlocks
 from gossip_hvd.methods import RoundedAllReduce
-from gossip_hvd.tuning.config import ALL_REDUCES, HOST_ALL_REDUCES, HOST_FP16
+from gossip_hvd.tuning.config import ALL_REDUCES, HOST_FP16, LOSSY
 from gossip_hvd.tuning.findings import QUANTIZATION_ERROR, Finding
-from gossip_hvd.tuning.quantization_error import LIMIT, GradientSamples, why_not_fp16
+from gossip_hvd.tuning.quantization_error import LIMIT, PROOF, GradientSamples, why_not_fp16
 
-FEWEST_STEPS, WINDOW = 6, 8
-"""A verdict is from the latest sampled steps, of which it needs so many."""
+FOR_A_PROOF, FOR_A_FINDING, WINDOW = 3, 6, 8
+"""A verdict is from the latest sampled steps. So many show that bits suffice, and that not."""
+
+MOST_STEPS = 64
+"""Until some sampled value is not zero, every step is sampled; but no more than so many."""
 
 PERIOD = 32
 """The rounds between two samples, once a window has been sampled."""
@@ -46,8 +47,8 @@ class QuantizationError(Check):
         methods = methods if sampler.chooses_method else {"": self.method}
         self._candidates = {k: m for k, m in methods.items() if isinstance(m, RoundedAllReduce)}
         self._too_coarse: list[str] = []
-        self._sent = 0
-        self._own: deque[Floats] = deque(maxlen=WINDOW)
+        self._fitting: set[str] = set()
+        self._sent, self._has_values = 0, False
         self._window: deque[Floats] = deque(maxlen=WINDOW)
         self._incomplete: dict[int, dict[int, Floats]] = {}  # by round and node
         self._sizes: tuple[int, ...] = ()
@@ -56,42 +57,36 @@ class QuantizationError(Check):
         return is_wanted and sampler.exchanges and sampler.speaks_for_node
 
     def is_due(self) -> bool:  # noqa: D102
-        sampler = self.sampler
-        is_turn = sampler.rounds % PERIOD == 0
-        if sampler.hides_own_gradient:
-            model = sampler.model()
-            is_fp16 = model is not None and model.present_method == HOST_ALL_REDUCES[HOST_FP16]
-            return is_fp16 and not sampler.rank and (is_turn or len(self._own) < WINDOW)
-        averages = sampler.all_reduces or not sampler.chooses_method
-        return (
-            averages and len(sampler.session.cluster.nodes) > 1 and (is_turn or self._sent < WINDOW)
-        )
+        sampler, engine = self.sampler, self.sampler.engine
+        if engine is None or len(sampler.session.cluster.nodes) == 1:
+            return False
+        if sampler.chooses_method and not sampler.all_reduces:
+            return False
+        is_early = self._sent < (WINDOW if self._has_values else MOST_STEPS)
+        is_turn = sampler.rounds % PERIOD == 0 and not engine.tuner.has_short_host_steps
+        return is_early or is_turn
 
     def on_blocks(self, blocks: GradientBlocks) -> None:  # noqa: D102
-        sampler = self.sampler
         if blocks.sizes != self._sizes:  # Other parameters are trained.
             self._sizes, self._sent = blocks.sizes, 0
-            self._own.clear()
             self._window.clear()
-        if sampler.chooses_method and not sampler.rank and np.isfinite(blocks.values).all():
-            self._own.append(blocks.values)
-            self._judge_fp16()
-        if not sampler.hides_own_gradient:
-            self._sent += 1
-            sampler.send([0], self.topic, round=sampler.rounds, values=_encoded(blocks.values))
+        self._sent += 1
+        self._has_values |= bool(blocks.values.any())
+        tensors = [_encoded(values) for values in blocks.values]
+        self.sampler.send([0], self.topic, round=self.sampler.rounds, tensors=tensors)
 
     def on_message(self, sender: int, message: Mapping[str, Any]) -> None:  # noqa: D102
         cluster = self.sampler.session.cluster
         step = self._incomplete.setdefault(message["round"], {})
-        step[cluster.node_of(sender)] = _decoded(message["values"])
+        step[cluster.node_of(sender)] = np.stack([*map(_decoded, message["tensors"])])
         if len(self._incomplete) > INCOMPLETE:
             del self._incomplete[next(iter(self._incomplete))]
         rows = [step[node] for node in range(len(cluster.nodes)) if node in step]
-        if len(rows) < len(cluster.nodes) or len({row.size for row in rows}) > 1:
+        if len(rows) < len(cluster.nodes) or len({row.shape for row in rows}) > 1:
             return
         self._incomplete.pop(message["round"], None)
-        if len(rows) > 1 and self._sizes and not rows[0].size % len(self._sizes):
-            self._add_step(np.reshape(rows, (len(rows), len(self._sizes), -1)))
+        if len(rows) > 1 and len(rows[0]) == len(self._sizes):
+            self._add_step(np.stack(rows))
 
     def _add_step(self, gradients: Floats) -> None:
         """On rank 0: take the sample of all nodes, and judge the candidates that are left."""
@@ -100,12 +95,23 @@ class QuantizationError(Check):
         if self._window and self._window[0].shape != gradients.shape:
             self._window.clear()
         self._window.append(gradients)
-        if len(self._window) < FEWEST_STEPS:
-            return
-        samples = GradientSamples(np.stack(self._window), self._sizes, is_linear=self._is_linear)
+        steps, chooses = len(self._window), self.sampler.chooses_method
+        if steps >= FOR_A_FINDING or (chooses and steps >= FOR_A_PROOF and not self._fitting):
+            self._judge(np.stack(self._window))
+
+    def _judge(self, window: Floats) -> None:
+        is_linear, is_certain = self._is_linear, len(window) >= FOR_A_FINDING
+        samples = GradientSamples(window, is_linear=is_linear)
         left = {k: m for k, m in self._candidates.items() if k not in self._too_coarse}
         excesses = {name: samples.excess(*method.codecs) for name, method in left.items()}
-        if found := [name for name in excesses if excesses[name] > LIMIT]:
+        fitting = {name for name in excesses if excesses[name] < PROOF}
+        if self.sampler.chooses_method and HOST_FP16 not in self._too_coarse and window.any():
+            ranks = self.sampler.session.world.size
+            if not (reason := why_not_fp16(window, self._sizes, ranks, is_linear=is_linear)):
+                fitting.add(HOST_FP16)
+            elif is_certain:
+                self._report([HOST_FP16], reason)
+        if is_certain and (found := [name for name in excesses if excesses[name] > LIMIT]):
             finest = min(found, key=excesses.__getitem__)
             plain = "" if left[finest].is_normalized else " without normalization"
             reason = (
@@ -113,13 +119,9 @@ class QuantizationError(Check):
                 f"{excesses[finest]:.1f} times the noise of the batches"
             )
             self._report(found, reason)
-
-    def _judge_fp16(self) -> None:
-        if len(self._own) < FEWEST_STEPS or HOST_FP16 in self._too_coarse:
-            return
-        samples, ranks = np.stack(self._own), self.sampler.session.world.size
-        if reason := why_not_fp16(samples, self._sizes, ranks, is_linear=self._is_linear):
-            self._report([HOST_FP16], reason)
+        if self.sampler.chooses_method and not fitting <= self._fitting:
+            self._fitting |= fitting
+            self._report([], "")
 
     @property
     def _is_linear(self) -> bool:
@@ -136,15 +138,15 @@ class QuantizationError(Check):
                 f'{_remedy(method)}, or use method="auto", which takes as many bits as it needs.'
             )
         elif (engine := sampler.engine) is not None:
-            finding = Finding(QUANTIZATION_ERROR, sampler.total, reason, tuple(self._too_coarse))
-            engine.tuner.take_finding(finding)
+            verdicts = tuple(self._too_coarse), tuple(self._fitting)
+            engine.tuner.take_finding(Finding(QUANTIZATION_ERROR, sampler.total, reason, *verdicts))
 
     def on_error(self, error: Exception) -> None:
         """Rule out all quantization under ``method="auto"``, since nothing checks it any more."""
         super().on_error(error)
-        if self.sampler.chooses_method:
+        if self.sampler.chooses_method and (model := self.sampler.model()):
             reason = f"its check {self.topic!r} has failed with {error!r:.200}"
-            self._report([HOST_FP16, *self._candidates], reason)
+            model.factory.evidence.rule_out(LOSSY, reason)
 
 
 def _remedy(method: RoundedAllReduce) -> str:

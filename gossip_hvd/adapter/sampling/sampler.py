@@ -206,9 +206,10 @@ class StepSampler:
         if error is not None:
             self.errors[subscriber.topic] = error.with_traceback(None)  # Frames hold the model.
             subscriber.on_error(error)
-            if subscriber.guards_gossip and self.chooses_method and self.total:
+            if subscriber.guards_gossip and self.chooses_method and (model := self.model()):
                 reason = f"its check {subscriber.topic!r} has failed with {error!r:.200}"
-                self.forbid_gossip(Finding(subscriber.topic, self.total, reason))
+                model.factory.evidence.forbid_gossip(reason)
+                self.has_finding = True
 
     def forbid_gossip(self, finding: Finding) -> bool:
         """Offer a finding to the tuner; return whether it remedies that."""
@@ -253,6 +254,15 @@ class StepSampler:
     def wants(self, values: Values) -> bool:
         """Return whether a subscriber wants these values in the step that is under way."""
         return bool(self.publish(id, values))
+
+    def will_want(self, values: Values) -> bool:
+        """Return what ``wants`` will, once the next reduction of an all-reduce is counted."""
+        before, engine = (self.rounds, self.all_reduces), self.engine
+        self.rounds, self.all_reduces = engine.reductions if engine else 0, self.chooses_method
+        try:
+            return self.wants(values)
+        finally:
+            self.rounds, self.all_reduces = before
 
     @contextmanager
     def reading(self, *values: Values) -> Iterator[None]:

@@ -48,6 +48,7 @@ class Probe:
         names: of the parameters.
         epsilons: the relative resolution of their dtypes.
         gradient: as the reduction has left it, without a loss scale.
+        averaged: the mean of all nodes, if an all-reduce has replaced the gradient since.
         used: the gradient that the optimizer was given.
         before, after: the weights around the local step, without any mixing.
         sizes: the numbers of values of the whole parameters.
@@ -66,6 +67,7 @@ class Probe:
     responses: Sequence[StepResponse] = ()
     trial: Trial | None = None
     trial_has_stepped: bool = False
+    averaged: Floats | None = None
 
     def rows(self) -> Floats:
         """Return the rows ``GRADIENT`` to ``WEIGHTS``, by row, parameter and value."""
@@ -97,7 +99,7 @@ class JobSample(NamedTuple):
 
 
 class GradientBlocks(NamedTuple):
-    """Some whole blocks of a gradient, as it is before any all-reduce of this library.
+    """Some whole blocks of a gradient, as it is before any all-reduce between nodes.
 
     Attributes:
         values: a row for each sampled parameter, with any loss scale.

@@ -48,7 +48,9 @@ class NodeAverage:
         in_order: whether a graph averages one gradient after the other. This is needed if ranks
             have different gradients: TensorFlow merges equal operations, such as two sums of zeros.
         routes: choose in every step whether Horovod averages over all ranks; None if it never does.
-        packs: those of the gradients that are averaged now; see ``packing.py``.
+        exact: if the job has chosen fp16, the route for gradients that leave its range.
+        fields, packs: the positions in the layout and the packs of the gradients that are averaged
+            now; see ``packing.py``.
     """
 
     compression: Any
@@ -64,6 +66,8 @@ class NodeAverage:
     names: tuple[str, ...] = field(default=(), compare=False)
     in_order: bool = field(default=False, compare=False)
     routes: HostRoutes | None = field(default=None, compare=False, repr=False)
+    exact: NodeAverage | None = field(default=None, compare=False, repr=False)
+    fields: Sequence[int] = field(default=(), compare=False, repr=False)
     packs: Sequence[Pack] = field(default=(), compare=False, repr=False)
 
     def current_weight(self) -> float:

@@ -14,6 +14,9 @@ from gossip_hvd.adapter.model import Model
 if TYPE_CHECKING:
     from gossip_hvd.adapter.variables.framework import NodeAverage
 
+EXACT, FP16 = 0, 1
+"""The positions of the routes over all ranks; the second exists only if the host offers fp16."""
+
 
 class HostRoutes:
     """The routes of one model: over all ranks, the same in fp16, and inside the node.
@@ -38,14 +41,14 @@ class HostRoutes:
         plain = replace(how, routes=None, changing=None, process_set=all_ranks, prefix=prefix)
         if not model.host.offers_fp16:
             return [plain]
-        return [plain, replace(plain, compression=self._fp16, prefix=f"{prefix}_fp16")]
+        return [plain, replace(plain, compression=self._fp16, prefix=f"{prefix}_fp16", exact=plain)]
 
     def choose(self) -> int:
         """Begin this step's reduction, unless it has begun; return the position of its route."""
         model = self._model
         last = int(model.host.offers_fp16)
         if host := model.host.begin(model.present_method):
-            return last if host.fp16 else 0
+            return last if host.fp16 else EXACT
         return last + 1
 
 

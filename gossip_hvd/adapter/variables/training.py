@@ -127,9 +127,7 @@ class VariablesTraining:
         }
         run_all_pending()
         require_agreement(current.world, "DistributedOptimizer", facts, SAME_OPTIONS[owner])
-        given = Arguments.of(
-            framework.hvd, how.compression, how.op, how.predivide, groups, segments
-        )
+        given = Arguments.of(how.compression, how.predivide, groups, segments)
         given = replace(given, ignored=wrapping.ignored)
         self.model = Model(
             current,
@@ -356,7 +354,9 @@ class VariablesTraining:
         assert self._memory is not None
         packs = self.framework.packs(self._memory, own, self.how) if self.how.routes else []
         own = packed(own, packs)
-        how = replace(self._named([*own], [variables[i] for i in order]), packs=packs)
+        how = replace(
+            self._named([*own], [variables[i] for i in order]), fields=[*own], packs=packs
+        )
         if self.overlap:
             trained = dict(zip(places, variables, strict=True))
             reduce = partial(self.overlap.average, own, trained, how, self._update_rule())

@@ -165,6 +165,8 @@ def mean_message(chunk: ChunkState) -> Bytes:
 
 def update_running_rms(spec: RoundSpec, last_stage: Sequence[ChunkState]) -> None:
     """Learn from a complete round of a normalized all-reduce; forget at a round of another kind."""
+    if spec.repeats_exactly:  # The next round is quantized again.
+        return
     rms, plan = spec.ctx.rms, spec.plan
     codec = CODECS.get(str(plan.stages[1].codec)) if spec.averages_gradients else None
     if not isinstance(codec, Normalized):

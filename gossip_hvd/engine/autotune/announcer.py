@@ -11,6 +11,7 @@ from gossip_hvd.methods.plan import BACKWARD, BLOCKING
 from gossip_hvd.tuning import messages
 from gossip_hvd.tuning.config import EXACT, ExchangeConfig
 from gossip_hvd.tuning.estimates import Estimates
+from gossip_hvd.tuning.evidence import EvidenceRecord
 from gossip_hvd.tuning.messages import MeasuredChoice
 from gossip_hvd.tuning.policy import PolicyState, Review
 from gossip_hvd.tuning.steps_needed import OptimizerKind
@@ -28,10 +29,10 @@ class Announcer:
         host: the name of the host library.
         say: is told each line.
         steps: of the optimizer, to which all figures refer.
+        evidence: has the causes of findings, each of which is said once.
 
     Attributes:
         choice: the last result; None before the first.
-        against_gossip, against_bits: the causes of findings that the user has yet to be told.
     """
 
     def __init__(
@@ -41,10 +42,11 @@ class Announcer:
         host: str,
         say: Callable[[str], None],
         steps: OptimizerSteps,
+        evidence: EvidenceRecord,
     ) -> None:
         self._method, self._typed, self._host, self._say = method, typed, host, say
         self.choice: MeasuredChoice | None = None
-        self.against_gossip = self.against_bits = ""
+        self._evidence = evidence
         self._steps, self._lines, self._has_named_sparse = steps, 0, False
 
     def announce(
@@ -97,14 +99,14 @@ class Announcer:
 
     def _causes(self, state: PolicyState, review: Review, *, is_relevant: bool) -> list[str]:
         """Return a sentence for each finding that has changed the choice, once."""
-        causes, bits = [], review.job.bits_with
+        causes, bits, record = [], review.job.bits_with, self._evidence
         ruled_out = (one for one in state.candidates if one.method in review.evidence.ruled_out)
-        if self.against_bits and any(bits(one) <= bits(state.kept) for one in ruled_out):
-            causes.append(messages.avoids_coarse_quantization(self.against_bits))
-            self.against_bits = ""
-        if self.against_gossip and review.evidence.forbids_gossip and is_relevant:
-            causes.append(messages.will_not_gossip(self.against_gossip))
-            self.against_gossip = ""
+        if record.against_bits and any(bits(one) <= bits(state.kept) for one in ruled_out):
+            causes.append(messages.avoids_coarse_quantization(record.against_bits))
+            record.against_bits = ""
+        if record.against_gossip and review.evidence.forbids_gossip and is_relevant:
+            causes.append(messages.will_not_gossip(record.against_gossip))
+            record.against_gossip = ""
         return causes
 
     def _in_words(self, config: ExchangeConfig, method: Method, review: Review) -> str:

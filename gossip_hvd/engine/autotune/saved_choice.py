@@ -11,13 +11,22 @@ from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods.plan import of_method
 from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.tuning.choices import ONE_SEGMENT
-from gossip_hvd.tuning.config import ALL_REDUCES, ExchangeConfig
-from gossip_hvd.tuning.policy import Evidence
+from gossip_hvd.tuning.config import ALL_REDUCES, LOSSY, ExchangeConfig
+from gossip_hvd.tuning.evidence import NOTHING_KNOWN, Evidence
 
 
 def stored_evidence(evidence: Evidence, *, gossips: bool) -> list[Any]:
-    """Return the entry ``auto`` of a saved state."""
-    return [gossips, evidence.is_shuffled, evidence.forbids_gossip]
+    """Return the entry ``auto`` of a saved state; another job may have another host library."""
+    names = evidence.ruled_out & LOSSY, LOSSY - evidence.unproven
+    flags = gossips, evidence.is_shuffled, evidence.forbids_gossip
+    return [*flags, *(" ".join(sorted(some)) for some in names)]
+
+
+def evidence_in(stored: Sequence[Any]) -> Evidence:
+    """Undo ``stored_evidence``."""
+    _, is_shuffled, forbids_gossip, ruled_out, fitting = stored
+    unproven = LOSSY.difference(fitting.split())
+    return Evidence(is_shuffled, forbids_gossip, LOSSY.intersection(ruled_out.split()), unproven)
 
 
 def stored_in(plain: Mapping[str, Any], gossip: str) -> list[Any]:
@@ -31,9 +40,9 @@ def stored_in(plain: Mapping[str, Any], gossip: str) -> list[Any]:
         CheckpointError: if it is damaged.
     """
     if "auto" not in plain:
-        return stored_evidence(Evidence(), gossips=plain.get("method") == gossip)
+        return stored_evidence(NOTHING_KNOWN, gossips=plain.get("method") == gossip)
     stored: list[Any] = take(plain, "auto", list)
-    if [type(value) for value in stored] != [bool, bool, bool]:
+    if [type(value) for value in stored] != [bool, bool, bool, str, str]:
         raise CheckpointError("the saved choice of method='auto' is damaged.")
     return stored
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Generator, Hashable, Mapping, Sequence
 from dataclasses import replace
+from itertools import compress
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -54,10 +55,11 @@ from gossip_hvd.tuning.config import (
     HostLibrary,
     candidates,
 )
-from gossip_hvd.tuning.findings import QUANTIZATION_ERROR, SHUFFLED_DATA, Finding
+from gossip_hvd.tuning.evidence import Evidence, EvidenceRecord
+from gossip_hvd.tuning.findings import Finding
 from gossip_hvd.tuning.measurements import SMALLEST, Lateness, RecentSteps
 from gossip_hvd.tuning.messages import METHOD_AUTO, MeasuredChoice
-from gossip_hvd.tuning.policy import TRIAL, Evidence, PolicyState, Review
+from gossip_hvd.tuning.policy import TRIAL, PolicyState, Review
 from gossip_hvd.tuning.probing import FEW_BYTES
 from gossip_hvd.tuning.rule import is_notable
 from gossip_hvd.tuning.step_time import StepModel
@@ -108,7 +110,7 @@ class _Ballot(NamedTuple):
         samples: how many ``StepSample`` the rank with the fewest has.
         mean_wait: in these.
         is_shuffled, forbids_gossip: see ``Evidence``.
-        ruled_out: for each of ``NAMES``, whether it is.
+        ruled_out, fitting: for each of ``NAMES``, whether it is, and whether it is not unproven.
         is_out_of_data: whether the rank only follows the steps of others.
         leader_rounds: of this model, until an older one that reviews for it has done so again.
         leader_choice: the place of that one's options among the candidates, from 1; else 0.
@@ -124,6 +126,7 @@ class _Ballot(NamedTuple):
     is_shuffled: bool
     forbids_gossip: bool
     ruled_out: tuple[bool, ...]
+    fitting: tuple[bool, ...]
     is_out_of_data: bool
     leader_rounds: int
     leader_choice: int
@@ -138,6 +141,7 @@ class Tuner:
         optimizer: the kind of the model's.
         job: knows the other models; by default there are none.
         timer: by default one with the real clocks.
+        evidence: the model's; by default one that needs no sample before fewer bits are tried.
 
     Attributes:
         rounds: the engine's, from ``restart`` on.
@@ -160,6 +164,7 @@ class Tuner:
         optimizer: OptimizerKind = OptimizerKind.SGD,
         job: JobTuners[Tuner] | None = None,
         timer: RoundTimer | None = None,
+        evidence: EvidenceRecord | None = None,
     ) -> None:
         if auto and auto.method.needs.replicated:  # It has bits of its own.
             wire_dtype = None if auto.asked.wire_dtype == AUTO else auto.asked.wire_dtype
@@ -168,14 +173,17 @@ class Tuner:
         self._job, self.timer = job or JobTuners(), timer or RoundTimer()
         self._job.add(self)
         self.steps, self.script_reads_gradients = OptimizerSteps(), SharedFlag()
-        self._evidence = self._reviewed = Evidence()  # this rank's; all ranks' at the last decision
+        self.evidence = evidence or EvidenceRecord(Evidence())
+        self._reviewed = self.evidence.known  # all ranks', at the last decision
         self._gossips = self._has_chosen = False
         self._lost = 0.0
         self._alarm: BackgroundVote | None = None
         if auto is not None:
             self._host = auto.host() if auto.asked.method else None
             host = self._host.name if self._host else ""
-            self._announcer = Announcer(auto.method, auto.typed, host, auto.say, self.steps)
+            self._announcer = Announcer(
+                auto.method, auto.typed, host, auto.say, self.steps, self.evidence
+            )
 
     # What other code asks ----------------------------------------------------------------------
 
@@ -252,24 +260,9 @@ class Tuner:
 
     def take_finding(self, finding: Finding) -> bool:
         """Take what a check has found; return whether the job acts on it, and needs no warning."""
-        if not self._chooses_method:
-            return False
-        evidence = self._evidence
-        if finding.topic == SHUFFLED_DATA:
-            self._evidence = evidence._replace(is_shuffled=True)
-        elif finding.topic != QUANTIZATION_ERROR:
-            self._forbid_gossip(finding.reason)
-        elif not evidence.ruled_out.issuperset(finding.too_coarse):
-            self._evidence = evidence._replace(
-                ruled_out=evidence.ruled_out.union(finding.too_coarse)
-            )
-            self._announcer.against_bits = finding.reason
-        return True
-
-    def _forbid_gossip(self, cause: str) -> None:
-        if not self._evidence.forbids_gossip:
-            self._evidence = self._evidence._replace(forbids_gossip=True)
-            self._announcer.against_gossip = cause
+        if self._chooses_method:
+            self.evidence.take(finding)
+        return self._chooses_method
 
     @property
     def _chooses_method(self) -> bool:
@@ -296,23 +289,22 @@ class Tuner:
         self._samples, self._alarm = 0, None
         self._device_steps: list[tuple[int, DeviceStep]] = []  # by round; the review reads them
         self._reconfigure(self.state.present)
-        if self._gossips:  # It would not have begun otherwise.
-            self._evidence = self._evidence._replace(is_shuffled=True)
+        # Neither gossip nor fewer bits would have begun otherwise.
+        known = self.evidence.known
+        unproven = known.unproven - {self.state.present.method}
+        self.evidence.add(known._replace(is_shuffled=self._gossips, unproven=unproven))
 
     def stored(self) -> list[Any]:
         """Return what a resumed job or a new node must know beside its choice, as plain values."""
         if not self._chooses_method:
             return []
-        return saved_choice.stored_evidence(self._evidence, gossips=self._gossips)
+        return saved_choice.stored_evidence(self.evidence.known, gossips=self._gossips)
 
     def take_over(self, stored: Sequence[Any]) -> None:
         """Go on from the result of ``stored``; ``restart`` must follow. No finding is forgotten."""
         if stored:
-            self._gossips, is_shuffled, forbids = stored
-            forbids = forbids or self._evidence.forbids_gossip
-            self._evidence = self._evidence._replace(
-                is_shuffled=is_shuffled, forbids_gossip=forbids
-            )
+            self._gossips = stored[0]
+            self.evidence.add(saved_choice.evidence_in(stored))
 
     def stored_in(self, plain: Mapping[str, Any]) -> list[Any]:
         """Return the result of ``stored`` in a saved state.
@@ -341,13 +333,13 @@ class Tuner:
 
     @property
     def may_skip_round(self) -> bool:
-        """Whether the next round needs no times: the host library serves short steps well.
+        """Whether the next round needs no times; the last ones before a review always do."""
+        return self.has_short_host_steps and self._rounds_to_review > TRIAL and not self._alarm
 
-        The last steps before each review are timed all the same.
-        """
-        if not self._chooses_method or self._rounds_to_review <= TRIAL or self._alarm:
-            return False
-        usual = self.state.usual
+    @property
+    def has_short_host_steps(self) -> bool:
+        """Whether the job has settled on the host library, whose short steps hardly wait."""
+        usual = self.state.usual if self._chooses_method else None
         if usual is None or self.state.present.method != HOST:
             return False
         return usual.step < SHORT_STEP and not is_notable(usual.step - usual.compute, usual.compute)
@@ -436,7 +428,7 @@ class Tuner:
         smallest = (*SMALLEST, "samples", "is_tiny")
         agreed = yield from vote(self.rounds, self._ballot(), PURPOSE, smallest)
         evidence = _evidence_in(agreed)
-        self._add_evidence(evidence)
+        self.evidence.add(evidence)
         if agreed.is_out_of_data:
             self._window.begin(0)
             yield from self._enter(policy.while_out_of_data(state))
@@ -488,6 +480,7 @@ class Tuner:
             is_shuffled=evidence.is_shuffled,
             forbids_gossip=evidence.forbids_gossip,
             ruled_out=tuple(name in evidence.ruled_out for name in NAMES),
+            fitting=tuple(name not in evidence.unproven for name in NAMES),
             is_out_of_data=self.is_out_of_data,
             leader_rounds=leader_rounds,
             leader_choice=leader_choice,
@@ -495,28 +488,19 @@ class Tuner:
 
     def _evidence_of_group(self) -> Evidence:
         """Return what this rank knows; models that train together have one method."""
+        record = self.evidence
         if not self._chooses_method:
-            return self._evidence
+            return record.known
         for one in self._job.group_of(self):
             assert one._auto is not None
-            if cause := not one._evidence.forbids_gossip and one._auto.why_no_merge():
-                one._forbid_gossip(cause)
-            if one._evidence.forbids_gossip:
-                self._forbid_gossip(one._announcer.against_gossip)
-            if not one._evidence.ruled_out <= self._evidence.ruled_out:
-                self._announcer.against_bits = one._announcer.against_bits
-                self._add_evidence(Evidence(ruled_out=one._evidence.ruled_out))
+            if cause := not one.evidence.known.forbids_gossip and one._auto.why_no_merge():
+                one.evidence.forbid_gossip(cause)
+            if one.evidence.known.forbids_gossip:
+                record.forbid_gossip(one.evidence.against_gossip)
+            record.rule_out(one.evidence.known.ruled_out, one.evidence.against_bits)
             if self._host and not one._auto.host():
-                self._add_evidence(Evidence(ruled_out=frozenset(HOST_ALL_REDUCES)))
-        return self._evidence
-
-    def _add_evidence(self, more: Evidence) -> None:
-        known = self._evidence
-        self._evidence = Evidence(
-            known.is_shuffled or more.is_shuffled,
-            known.forbids_gossip or more.forbids_gossip,
-            known.ruled_out | more.ruled_out,
-        )
+                record.add(record.known._replace(ruled_out=frozenset(HOST_ALL_REDUCES)))
+        return record.known
 
     def _vote_on_lateness(self, agreed: _Ballot) -> Generator[Subject, None, Lateness | None]:
         """Return what late peers cost; without a message if they cannot be the cause of a wait."""
@@ -535,7 +519,8 @@ class Tuner:
         chosen = (
             state.candidates[agreed.leader_choice - 1] if agreed.leader_choice else state.present
         )
-        if evidence.forbids_gossip and not chosen.method:
+        is_unfit = chosen.method in evidence.ruled_out | evidence.unproven
+        if is_unfit or (evidence.forbids_gossip and not chosen.method):
             chosen = state.present
         following = PolicyState.start(state.candidates, chosen)
         self._has_chosen = True
@@ -563,5 +548,6 @@ class Tuner:
 
 
 def _evidence_in(agreed: _Ballot) -> Evidence:
-    ruled_out = (name for name, is_out in zip(NAMES, agreed.ruled_out, strict=True) if is_out)
-    return Evidence(bool(agreed.is_shuffled), bool(agreed.forbids_gossip), frozenset(ruled_out))
+    ruled_out = frozenset(compress(NAMES, agreed.ruled_out))
+    unproven = frozenset(NAMES).difference(compress(NAMES, agreed.fitting))
+    return Evidence(bool(agreed.is_shuffled), bool(agreed.forbids_gossip), ruled_out, unproven)

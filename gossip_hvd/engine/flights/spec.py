@@ -34,6 +34,7 @@ class RoundSpec:
             peers need theirs, but nothing is mixed.
         keeps_own_values: whether the ranks of the node may have different weights, as before a
             broadcast of what one has loaded. Then none takes the others' shards.
+        repeats_exactly: whether it replaces a quantized mean whose gradients were out of range.
         rules: what follows from its timing.
         predicted: whether it sends predictions of the values that it is applied to.
         late: whether it sends a snapshot, and is applied in difference form after a local step.
@@ -60,6 +61,7 @@ class RoundSpec:
     note: Array
     ignored: bool = False
     keeps_own_values: bool = False
+    repeats_exactly: bool = False
 
     def __post_init__(self) -> None:
         self.rules = rules_for(self.timing, self.plan)
@@ -79,6 +81,11 @@ class RoundSpec:
         self.terms: dict[int, ChunkState] = {}
         self.kept_on_device: dict[int, tuple[list[int], Event]] = {}
         self.messages: dict[tuple[int, Key], dict[int, Bytes]] = defaultdict(dict)
+
+    @property
+    def quantizes_gradients(self) -> bool:
+        """Whether it is a standard mean of gradients in 8 bits or fewer."""
+        return self.averages_gradients and (self.plan.stages[0].bits or 32) <= 8
 
     @cached_property
     def has_pure_receivers(self) -> bool:

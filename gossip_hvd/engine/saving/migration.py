@@ -92,8 +92,11 @@ def _convert_entries(plain: Plain) -> None:
     plain.setdefault("deferred", None)
     if "cell" in plain:  # The job had smaller chunks, and so other rows.
         plain["distances"] = NO_BYTES
-    if "auto" in plain:  # Only release 0.10.0 has used the second value.
-        plain["auto"] = [one for i, one in enumerate(take(plain, "auto", list)) if i != 1]
+    if "auto" in plain:  # Only release 0.10.0 has used the second value; none has judged bits.
+        plain["auto"] = [one for i, one in enumerate(take(plain, "auto", list)) if i != 1] + [
+            "",
+            "",
+        ]
     for state in _dictionaries(plain.get("state")):
         state.pop("in_replicas", None)
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 import functools
 import math
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
@@ -30,6 +31,7 @@ from gossip_hvd.adapter.sampling.samples import (
 from gossip_hvd.adapter.variables.training import VariablesTraining, backend_variable, trainings
 from gossip_hvd.buffer.sampling import places_in, places_of_blocks, places_of_step, spread
 from gossip_hvd.job import session
+from gossip_hvd.job.collective_count import CAUSE, count_collectives
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.corrected_rates import correcting
 from gossip_hvd.tensorflow.keras.nesting import nested
@@ -139,12 +141,31 @@ def checked(
             responses_of(optimizer, training.model)  # on all ranks, in case its step communicates
             due = _before_update(training, optimizer) if due is None else due
             after_update = _probe(training, optimizer, grads, variables, own or grads, due)
-    with correcting(optimizer, training.model):
+    with correcting(optimizer, training.model), _guarding_gossip(training, optimizer):
         result = update()
     if after_update is not None:
         with sampler.reading(Values.STEP, Values.TABLES, Values.BLOCKS):
             after_update()
     return result
+
+
+@contextmanager
+def _guarding_gossip(training: VariablesTraining, optimizer: Any) -> Iterator[None]:
+    """Around an update, or its trace: forbid gossip if that would break the optimizer."""
+    model, evidence = training.model, training.model.factory.evidence
+    if (
+        not (training.sampler.chooses_method and model.has_local_steps)
+        or evidence.known.forbids_gossip
+    ):
+        yield
+        return
+    clips = any(getattr(one, "clipvalue", None) for one in stepping_optimizers(optimizer))
+    if clips and model.factory.facts.is_linear:
+        evidence.forbid_gossip("the optimizer clips gradients by value, which gossip cannot follow")
+    before = count_collectives(model.session)
+    yield
+    if count_collectives(model.session) > before:
+        evidence.forbid_gossip(CAUSE)
 
 
 def _before_update(training: VariablesTraining, optimizer: Any) -> Any:
@@ -238,11 +259,19 @@ def _probe(
     def after_update() -> None:
         if sampled:
             found["after"] = _when_needed(_sample, sampled, read)
-        tried = _tried(training, optimizer) if sampled else None
-        reads = [] if tried is None else version_of(tried).state(tried)
-        _call_if(due, sampler, on_host, found, reads)
+        _call_if(
+            due, sampler, on_host, found, _read_on_host(training, optimizer) if sampled else ()
+        )
 
     return after_update
+
+
+def _read_on_host(training: VariablesTraining, optimizer: Any) -> list[Any]:
+    """Return the variables that subscribers may read when they get the sample of a step."""
+    tried = _tried(training, optimizer)
+    state = [] if tried is None else version_of(tried).state(tried)
+    looks_for_edits = training.sampler.chooses_method and training.model.has_local_steps
+    return [*state, *(training.named.values() if looks_for_edits else ())]
 
 
 def _when_needed(compute: Callable[..., Any], *arguments: Any) -> Any:
@@ -261,9 +290,7 @@ def _sample_if(due: Any, sampled: Sampled, variables: Sequence[Any]) -> Any:
 
 
 def _not_inlined(trace: Callable[[], Any]) -> Any:
-    """TensorFlow visits every operation of an inlined branch, also in steps that do not take it."""
-    options = {"autograph": False, "experimental_attributes": {"_noinline": True}}
-    return import_module("tensorflow").function(trace, **options)
+    return import_module("gossip_hvd.tensorflow.graphs").not_inlined(trace)
 
 
 def _tried(training: VariablesTraining, optimizer: Any) -> Any:

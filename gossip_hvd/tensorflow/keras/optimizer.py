@@ -93,7 +93,7 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         sparse_as_dense: whether to average sparse gradients, of embeddings say, as dense ones.
         gradient_predivide_factor: a number f: gradients are divided by f before they are added, and
             the average is multiplied by f.
-        op: ``hvd.Average`` (the default) or ``hvd.Sum``, over a node; with all-reduce, over all.
+        op: ``hvd.Average`` (the default) or ``hvd.Sum``, as over all ranks.
         backward_passes_per_step: how many gradients are accumulated before an update, as with
             Keras's ``gradient_accumulation_steps``.
         average_aggregated_gradients: whether accumulated gradients are averaged; by default they

@@ -71,7 +71,8 @@ def world_operation(
         name = traced_name(kind)
     if tf.executing_eagerly():
         session.current().collectives.warn_if_local(kind)
-    line = traced_line()
+    if line := traced_line():
+        session.current().service(ScriptCalls).begun += 1
 
     def body(*arrays: Array) -> list[Array]:
         with session.current().service(ScriptCalls).timed(line):

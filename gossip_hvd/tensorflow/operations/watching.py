@@ -41,6 +41,7 @@ def watched(what: str, inputs: Sequence[Any], compute: Callable[[], list[Any]]) 
             if place is not None:
                 place.complete()
     outputs, graph = compute(), tf.compat.v1.get_default_graph()
+    session.current().service(ScriptCalls).begun += 1
     if graph not in _watched and not in_xla():
         _watched.add(graph)
         _trace_watch(what, inputs, outputs)

@@ -125,8 +125,7 @@ def attach(
         options = for_same_batch(options)
     blocks = partial(why_unpredicted, type(optimizer), options.get("timing"))
     chosen, settled, _ = choose(method, {**options}, blocks)
-    overlaps, is_auto = settled.may_overlap(chosen), settled.is_auto_method
-    followers = [follower_of(one, overlaps=overlaps, is_auto=is_auto) for one in wrappers]
+    followers = [follower_of(one, overlaps=settled.may_overlap(chosen)) for one in wrappers]
     unused |= not followers or any(one.finds_unused for one in followers)
     first = FirstWeights(optimizer, len(wrappers))
     if current.own_job:

@@ -18,6 +18,7 @@ from gossip_hvd.rendezvous.run_folder import current_task
 from gossip_hvd.torch.core.data.overlap import OverlapCheck
 from gossip_hvd.torch.core.data.row_sample import Reading
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor
+from gossip_hvd.torch.core.reduction.privacy import are_private
 
 SAMPLED = 64
 """Values of each gradient that are compared."""
@@ -95,7 +96,7 @@ class EqualDataCheck:
             flat = gradient.detach().reshape(-1)
             self._samples[index] = flat[:: max(1, len(flat) // SAMPLED)].abs().float()
 
-    def _report(self, *_: object) -> None:
+    def _report(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if not self._is_due:
             return
         self._is_due = False
@@ -105,7 +106,11 @@ class EqualDataCheck:
         if sample_weight_of(self._session).same_batch:  # Then equal loaders are as intended.
             return
         found = {"samplers": self._local_samplers()}
-        if any(one.any() for one in samples) and all(one.isfinite().all() for one in samples):
+        is_usable = any(one.any() for one in samples) and all(
+            one.isfinite().all() for one in samples
+        )
+        trained = (p for group in optimizer.param_groups for p in group["params"])
+        if is_usable and not are_private(trained):  # Even a hash would tell of raw gradients.
             found["gradients"] = digest(one.numpy().tobytes() for one in samples)
         self._reports.send([0], self._key, "data", hashes=found)
 

@@ -27,6 +27,7 @@ from gossip_hvd.torch.core.groups import torchrun
 from gossip_hvd.torch.core.groups.torchrun import dist
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.torch.core.step.events import trainings
+from gossip_hvd.torch.ddp.comm_hooks import require_no_own_hook
 
 NO_JOIN = "attach cannot be used with DDP's join: give all ranks equal steps."
 
@@ -37,13 +38,12 @@ PRIVATE_NAMES = (
 """Attributes of a DDP that are needed to replace its reducer."""
 
 
-def follower_of(ddp: Any, *, overlaps: bool, is_auto: bool) -> Follower:
+def follower_of(ddp: Any, *, overlaps: bool) -> Follower:
     """Return the follower of a DDP, which is made at its first optimizer; all ranks must call.
 
     Args:
         ddp: the wrapper.
         overlaps: whether this optimizer's rounds may start during backward.
-        is_auto: whether it has ``method="auto"``.
 
     Raises:
         ConfigError: for options or a version of DDP that cannot be kept.
@@ -55,7 +55,7 @@ def follower_of(ddp: Any, *, overlaps: bool, is_auto: bool) -> Follower:
     if ddp.process_group.size() != group_size:
         raise _refusal("a process group of some ranks")
     is_kept = torchrun.group_is_node() and not overlaps
-    return KeptReducer(ddp) if is_kept else ReplacedReducer(ddp, is_auto=is_auto)
+    return KeptReducer(ddp) if is_kept else ReplacedReducer(ddp)
 
 
 class Follower:
@@ -151,22 +151,11 @@ def _before_forward(ddp: Any, _: object) -> None:
 class ReplacedReducer(Follower):
     """Takes the place of a DDP's reducer and logger."""
 
-    def __init__(self, ddp: Any, *, is_auto: bool) -> None:
+    def __init__(self, ddp: Any) -> None:
         _require_known_version(ddp)
+        require_no_own_hook(ddp)
         super().__init__(ddp)
         current, data = session.current(), ddp.logger._get_ddp_logging_data()
-        if hook := data.strs_map.get("comm_hook"):
-            advice = (
-                "method='auto' sends fewer bytes by itself where that is faster."
-                if is_auto
-                else 'To send fewer bytes, pass method="auto", or wire_dtype beside a method of '
-                "gossip."
-            )
-            messages.warn(
-                "communication hook",
-                f"attach replaces DDP's communication hook {hook}. {advice}",
-                where="rank_0",
-            )
         norms = (one for one in ddp.modules() if isinstance(one, torch.nn.SyncBatchNorm))
         if any(dist.get_world_size(one.process_group) > len(current.node_ranks) for one in norms):
             messages.warn(

@@ -71,7 +71,7 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         compression: how gradients are sent inside the node. With ``method="allreduce"``,
             ``hvd.Compression.fp16`` also halves the bytes between nodes.
         backward_passes_per_step: how many backward passes accumulate before gradients are averaged.
-        op: ``hvd.Average`` or ``hvd.Sum``, for gradients inside the node.
+        op: ``hvd.Average`` or ``hvd.Sum``, as over all ranks.
         gradient_predivide_factor: f splits the division by n ranks: gradients are divided by f
             before they are summed, and by n / f afterwards.
         num_groups: Horovod's deprecated argument; use ``groups``.

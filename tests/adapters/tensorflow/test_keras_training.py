@@ -277,8 +277,7 @@ def test_a_sum_counts_every_rank_once(me: Rank) -> None:
     for method in ("allreduce", "rounded_allreduce", "none"):
         weight = keras.Variable([0.0])
         optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(1.0), op=hvd.Sum, method=method)
-        words = ["op=Sum does not sum over nodes"] if method == "none" else []
-        with warned(me, *words):
+        with warned(me):
             apply(optimizer, [-keras.ops.ones(1)], [weight])
         assert weight.numpy() == pytest.approx(hvd.node_size() if method == "none" else me.size)
 

@@ -91,14 +91,6 @@ def test_a_second_optimizer_gets_no_advice_again(me: Rank) -> None:
     assert lines == [("INFO", "gossip_hvd: recipe='auto' would be faster")] * (me.rank == 0)
 
 
-@on_ranks(TWO_NODES)
-def test_a_sum_that_leaves_out_other_nodes_is_named_once(me: Rank) -> None:
-    assert not outcome(me, method="allreduce", op=hvd.Sum)[2]
-    for method in ({"method": "crossover"}, OUTER):
-        warnings = outcome(me, **method, op=hvd.Sum)[2]
-        assert ["op=Sum does not sum" in text for text in warnings] == [True] * (me.rank == 0)
-
-
 @pytest.mark.extended
 @on_ranks(TWO_NODES)
 def test_a_broadcast_after_each_epoch_keeps_the_methods_state(me: Rank) -> None:

@@ -41,11 +41,12 @@ class Regression:
 
     @contextmanager
     def findings(self):
-        """Yield a list that gets the findings on quantization, on rank 0."""
+        """Yield a list that gets the findings of too few bits, on rank 0."""
         tuner, found = self.optimizer.gossip._model.engine.tuner, []
 
         def record(finding):
-            found.extend([finding] * (finding.topic == QUANTIZATION_ERROR))
+            if finding.topic == QUANTIZATION_ERROR and finding.reason:
+                found.append(finding)
             return True
 
         with mock.patch.object(tuner, "take_finding", record):
@@ -72,7 +73,7 @@ def test_one_sample_judges_all_candidates_for_as_long_as_the_job_runs(me: Rank) 
             run.train(4 * PERIOD)
     too_coarse = set(found[-1].too_coarse if found else ())
     assert me.rank or "accurate-4" in too_coarse
-    assert too_coarse <= {"accurate", "accurate-4"}
+    assert "five-levels" not in too_coarse
 
 
 @on_ranks([Job(2)])

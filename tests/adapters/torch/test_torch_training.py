@@ -467,14 +467,13 @@ def test_sums_of_gradients(me: Rank) -> None:
     def make(model: torch.nn.Module) -> torch.optim.Optimizer:
         return torch.optim.SGD(model.parameters(), lr=0.1)
 
-    # As in Horovod, all-reduce sums over all ranks. Gossip sums over the ranks of a node.
-    for method, ranks in (("crossover", 2), ("allreduce", 4)):
+    for method in ("crossover", "allreduce"):
         model, expected = mlp(), mlp()
         optimizer = wrapped(model, make(model), op=hvd.Sum, method=method)
         plain(model, optimizer, *batch(me.rank, 0, torch.float64, 5, 3))
         data = [batch(rank, 0, torch.float64, 5, 3) for rank in range(me.size)]
         reference = make(expected)
-        reference.param_groups[0]["lr"] *= ranks
+        reference.param_groups[0]["lr"] *= me.size
         plain(expected, reference, *(torch.cat([pair[i] for pair in data]) for i in (0, 1)))
         torch.testing.assert_close(vector(model), vector(expected), rtol=1e-10, atol=1e-12)
 

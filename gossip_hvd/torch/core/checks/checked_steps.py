@@ -13,16 +13,21 @@ from gossip_hvd.adapter.sampling.hyperparameters import Details, Reading
 from gossip_hvd.adapter.sampling.sampler import Values
 from gossip_hvd.adapter.sampling.samples import (
     Floats,
-    GradientBlocks,
     Probe,
     Sample,
     TableGradient,
     is_table,
 )
-from gossip_hvd.buffer.sampling import places_of_blocks, places_of_step, spread
+from gossip_hvd.buffer.sampling import places_of_step, spread
 from gossip_hvd.torch.core.checks import mistakes
 from gossip_hvd.torch.core.checks.observers import Observed
-from gossip_hvd.torch.core.checks.sampled_values import select, to_host, used_rows, weight_rows
+from gossip_hvd.torch.core.checks.sampled_values import (
+    SelectedBlocks,
+    select,
+    to_host,
+    used_rows,
+    weight_rows,
+)
 from gossip_hvd.torch.core.hooks.wrapped import weakly
 from gossip_hvd.torch.core.operations.dtensors import local
 
@@ -44,6 +49,7 @@ class CheckedSteps:
         self._start: Sample | None = None
         self._trained = seen.parameters.exchanged
         self._has_own_gradient = False
+        self._blocks: SelectedBlocks | None = None  # of this rank's own gradient
         seen.sampler.read_weights = weakly(self._weights)
 
     def begins(self) -> None:
@@ -51,6 +57,18 @@ class CheckedSteps:
         if self._sampler.may_want(Values.WEIGHTS) and not self._sampler.count:
             with self._sampler.reading(Values.WEIGHTS):
                 self._start = self._weights()
+
+    def spans_all_ranks(self) -> None:
+        """The host library will average the gradients of the pass that begins."""
+        with self._sampler.reading(Values.BLOCKS):
+            is_due = self._sampler.will_want(Values.BLOCKS)
+            self._blocks = self._new_blocks() if is_due else None
+
+    def leaving_for_host(self, parameters: Iterable[torch.Tensor]) -> None:
+        """The host library is about to overwrite these gradients with the mean of all ranks."""
+        if self._blocks is not None:
+            with self._sampler.reading(Values.BLOCKS):
+                self._blocks.select(parameters)
 
     def reduced_in_node(self, blocked_by: str | None) -> None:
         """No round has changed the gradients yet.
@@ -72,9 +90,14 @@ class CheckedSteps:
         if sampler.wants(Values.TABLES):
             with sampler.reading(Values.TABLES):
                 sampler.saw_tables(self._tables())
+        blocks, self._blocks = self._blocks, None
         if sampler.wants(Values.BLOCKS):
             with sampler.reading(Values.BLOCKS):
-                self._sample_blocks()
+                if not sampler.hides_own_gradient:
+                    blocks = self._new_blocks()
+                    blocks.select(blocks.places)
+                if blocks is not None and (found := blocks.to_host()) is not None:
+                    sampler.saw_blocks(found)
 
         self._has_own_gradient = sampler.all_reduces
         if self._has_own_gradient:  # The round will replace it by the mean of all nodes.
@@ -102,23 +125,18 @@ class CheckedSteps:
             for (name, shape, gradient), rows in zip(tables, used, strict=True)
         ]
 
-    def _sample_blocks(self) -> None:
+    def _new_blocks(self) -> SelectedBlocks:
         names, trained = self._parameters.names, self._parameters.exchanged
         shards = {p: local(p) for p in names if p in trained}
-        places = places_of_blocks({p: one.shape for p, one in shards.items() if _is_real(one)})
-        if places:
-            gradients = (
-                p.grad if p.grad is None else _in_memory_order(local(p.grad)) for p in places
-            )
-            rows = to_host(select(gradients, np.stack([*places.values()])))
-            self._sampler.saw_blocks(
-                GradientBlocks(np.stack(rows), tuple(p.numel() for p in places))
-            )
+        return SelectedBlocks({p: one.shape for p, one in shards.items() if _is_real(one)})
 
     def reduced(self) -> None:
         """The gradients are those that the program gets."""
         if not self._has_own_gradient:
             self._sample_gradient()
+        elif self._probe is not None:
+            with self._sampler.reading(Values.STEP):
+                self._select("averaged", (p.grad for p in self._probed))
 
     def _sample_gradient(self) -> None:
         with self._sampler.reading(Values.STEP):
@@ -159,6 +177,8 @@ class CheckedSteps:
                 found = self._copy_selected()
                 probe.before, probe.after = found["before"], found["after"]
                 probe.gradient = found["gradient"] / mistakes.loss_scale()
+                if "averaged" in found:
+                    probe.averaged = found["averaged"] / mistakes.loss_scale()
                 probe.used = found.get("used")
                 if probe.used is not None:  # A fused optimizer divides by the loss scale itself.
                     probe.used /= float(getattr(self._optimizer.itself, "grad_scale", None) or 1)
@@ -221,13 +241,6 @@ class CheckedSteps:
             for name, value in hyperparameters.chosen_by_the_user(optimizer.kind, group).items():
                 values[f"the optimizer's {name}{which}"] = value
         return Details(values, mistakes.in_scaler())
-
-
-def _in_memory_order(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a view whose neighbouring values are those that a quantizer gets together."""
-    if tensor.layout != torch.strided:
-        return tensor
-    return tensor.permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
 
 
 def _is_real(parameter: torch.Tensor) -> bool:

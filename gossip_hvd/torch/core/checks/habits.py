@@ -7,6 +7,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd import messages
 from gossip_hvd.advice import name_of
+from gossip_hvd.torch.core.checks.gossip_guards import Masks
 from gossip_hvd.torch.core.checks.local_parameters import GradientMarks
 from gossip_hvd.torch.core.checks.observers import TorchCheck
 from gossip_hvd.torch.core.checks.saved_replica import SavedParameters
@@ -95,5 +96,5 @@ class InsideDdp(FirstStep):
                 )
 
 
-TORCH_CHECKS = (GradientMarks, ResumedOptimizer, LateSharding, InsideDdp, SavedParameters)
+TORCH_CHECKS = (GradientMarks, ResumedOptimizer, LateSharding, InsideDdp, SavedParameters, Masks)
 """The checks that a model of PyTorch has after those of ``CHECKS``."""

@@ -29,11 +29,16 @@ def untrained_beside(names: Names) -> dict[str, torch.Tensor]:
     }
 
 
+def masks_among(
+    tensors: Mapping[str, torch.Tensor], shapes: set[torch.Size]
+) -> dict[str, torch.Tensor]:
+    """Return the tensors of zeros and ones that have one of these shapes of parameters."""
+    return {n: t for n, t in tensors.items() if t.shape in shapes and _is_mask(n, t)}
+
+
 def require_equal_masks(tensors: Mapping[str, torch.Tensor], shapes: set[torch.Size]) -> None:
-    """Refuse masks that differ: tensors of zeros and ones that have the shape of a parameter."""
-    every = digests_of_ranks(
-        {n: t for n, t in tensors.items() if t.shape in shapes and _is_mask(n, t)}
-    )
+    """Refuse masks that differ between the ranks."""
+    every = digests_of_ranks(masks_among(tensors, shapes))
     for rank, masks in enumerate(every):
         if differing := masks.items() ^ every[0].items():
             remedy = either(

@@ -79,6 +79,11 @@ class UnitRows:
         self._after_every_step: list[ParameterRows] | None = None
         self._short: list[ParameterRows] = []
 
+    @property
+    def kept_by_optimizer(self) -> list[ParameterRows]:
+        """Those that have had length 1 after every step so far."""
+        return self._after_every_step or []
+
     def before_step(self) -> None:
         """Note the rows that were short in this step's forward."""
         self._short = [rows for rows in self._after_every_step or () if rows.are_short()]

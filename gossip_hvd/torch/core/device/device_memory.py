@@ -187,6 +187,15 @@ class DeviceMemory(TorchMemory, Device):
 
     # As a ``Device`` -------------------------------------------------------------------------
 
+    def peaks(self, slot: str, fields: Sequence[int]) -> list[float]:
+        """See ``Device.peaks``."""
+        if not fields:
+            return []
+        tensors, staged = self._tensors(slot), self._staged[slot]
+        loaded = [staged.get(i, tensors[i]) for i in fields]
+        peaks: list[float] = self._queue(lambda: _to_host(compat.peaks(loaded))).wait().tolist()
+        return peaks
+
     def pinned(self, nbytes: int) -> Bytes:
         """See ``Device.pinned``."""
         with torch.inference_mode(False):  # It is also written outside of that mode.

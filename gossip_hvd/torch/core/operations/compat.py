@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import importlib
 import inspect
+import math
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -76,6 +77,16 @@ def norms(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     if all(tensor.dtype == wide for tensor in tensors):
         return torch.stack(torch._foreach_norm([*tensors]))
     return torch.stack([torch.linalg.vector_norm(tensor, dtype=wide) for tensor in tensors])
+
+
+def peaks(tensors: Sequence[Any]) -> torch.Tensor:
+    """Return the largest magnitude of each of some dense tensors, none empty, as one tensor."""
+    real = [torch.view_as_real(one) if one.is_complex() else one for one in tensors]
+    if VERSION >= (2, 4) and real[0].is_cuda:
+        found = [*torch._foreach_norm(real, math.inf)]
+    else:  # On the CPU that norm takes ten times as long.
+        found = [torch.stack(one.aminmax()).abs().amax() for one in real]
+    return torch.stack([one.to(real[0].device) for one in found])
 
 
 def accumulator_of(parameter: torch.Tensor) -> Any:

@@ -85,21 +85,18 @@ class DdpReduction(NodeReduction):
         with super().paused(), self._pause:
             yield
 
-    def synchronize(self, *, again: bool = True) -> None:
+    def _complete_gradients(self, *, again: bool) -> None:
         """See ``NodeReduction``; a script that edits its gradients may have every pass reduced."""
         if self._defers_passes:
             is_short = self._done_passes > 0
             if self._edits.must_reduce_every_pass(self._parameters(), is_short=is_short):
                 self.await_passes(1)
-        super().synchronize(again=again)
+        super()._complete_gradients(again=again)
 
     @property
     def _defers_passes(self) -> bool:
         """Whether it leaves out averages that DDP would make."""
         return self.options.as_ddp and self.passes not in (1, PAUSED)
-
-    def _parameters(self) -> Iterator[torch.Tensor]:
-        return (p for bundle in self._bundles for _, p in bundle.members)
 
     def _forget(self) -> None:
         super()._forget()

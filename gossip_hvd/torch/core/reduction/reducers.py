@@ -18,6 +18,8 @@ from gossip_hvd.failures.waits import Calls, Facts
 from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.torch.core.operations.backend import horovod, watched
 from gossip_hvd.torch.core.operations.precision import host_float64
+from gossip_hvd.torch.core.reduction.replaced_gradients import average_over_all_ranks
+from gossip_hvd.tuning.config import LOSSY
 
 
 @dataclass(frozen=True)
@@ -60,6 +62,7 @@ class Reducers:
     Attributes:
         process_set: Horovod's; None for a node of one rank, which has nothing to reduce.
         all_ranks: the host library's set of all ranks; None if ``method="auto"`` cannot use it.
+        world_size: the number of all ranks at the start.
         weight: of this rank's samples.
         sharded: whether PyTorch reduces some of the gradients.
         shard_set: Horovod's set of this site's ranks with the same shards; None if there is one.
@@ -77,6 +80,7 @@ class Reducers:
         self.process_set = session.process_sets["torch"]
         self._model = model
         self.all_ranks = model.host.all_ranks
+        self.world_size = session.world.size
         summed = op == horovod.Sum
         self._of_node = functools.partial(model.gradient_scale, summed=summed)
         self._fixed = None if model.scale_changes(summed=summed) else self._of_node()
@@ -94,6 +98,21 @@ class Reducers:
     def begin(self) -> HostAllReduce | None:
         """Begin a reduction or one of its passes; return its method if it spans all ranks."""
         return self._model.host.begin(self._model.present_method)
+
+    @property
+    def all_reduces_between_nodes(self) -> bool:
+        """Whether the next round gives all nodes one gradient, beyond ``process_set``."""
+        model = self._model
+        return model.present_method.needs.replicated and not (model.delegated or model.engine.alone)
+
+    def average_replaced(self, parameters: Sequence[torch.Tensor]) -> None:
+        """Average over all ranks those gradients that differ between them; all must call."""
+        average_over_all_ranks(self._session, self.prefix, parameters)
+
+    def keep_exact(self, cause: str) -> None:
+        """Keep ``method="auto"`` to exact all-reduces, for this cause."""
+        self._model.factory.evidence.forbid_gossip(cause)
+        self._model.factory.evidence.rule_out(LOSSY, cause)
 
     def may_meet_join(self, process_set: Any) -> bool:
         """Return whether Horovod's own ``join`` stands in for a rank of a set that has no data.

@@ -10,12 +10,15 @@ import sys
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import compress
 from typing import Any, Protocol, cast
 
 import torch
 
+from gossip_hvd.adapter.effects import is_own_compressor
+from gossip_hvd.adapter.fp16_range import leaves_fp16
 from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.device import DeviceStep
 from gossip_hvd.buffer.layout import MAX_BUCKET, bucket_bytes
@@ -35,7 +38,7 @@ from gossip_hvd.torch.core.operations.backend import (
 )
 from gossip_hvd.torch.core.operations.backend import horovod as hvd
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor, local
-from gossip_hvd.torch.core.reduction import sparse
+from gossip_hvd.torch.core.reduction import privacy, sparse
 from gossip_hvd.torch.core.reduction.final_gradients import FinalGradients, changed_while_reduced
 from gossip_hvd.torch.core.reduction.gradients import (
     BUCKET,
@@ -63,6 +66,12 @@ class Listener(Protocol):
 
     def begins(self) -> None:
         """A backward pass begins that ends with a reduction."""
+
+    def spans_all_ranks(self) -> None:
+        """The host library will average the gradients of the pass that begins."""
+
+    def leaving_for_host(self, parameters: Iterable[torch.Tensor]) -> None:
+        """It is about to overwrite these gradients."""
 
     @property
     def streams(self) -> cuda.Streams | None:
@@ -102,6 +111,7 @@ class NodeReduction:
         passes: backward passes that a reduction waits for.
         hooked: by parameter, the handle of the hook that reduces its gradient.
         weighing: by parameter, the handle of the hook that scales its gradient.
+        is_private: whether Opacus trains the parameters, so that only a step reduces gradients.
     """
 
     def __init__(
@@ -116,6 +126,11 @@ class NodeReduction:
         self._host: HostAllReduce | None = None  # by which that spans all ranks
         self._host_wait, self._following = HostWait(), False
         self._arguments = options.arithmetic
+        self._has_own_compressor = (
+            is_own_compressor(options.compression) and reducers.world_size > 1
+        )
+        self.is_private = self._has_all_reduced = False
+        self._not_in_fp16: set[int] = set()  # in the present reduction
         self._reduced: dict[int, torch.Tensor | None] = {}
         self._averaged = AveragedGradients(reducers.scales)
         self._final = FinalGradients()
@@ -155,6 +170,8 @@ class NodeReduction:
         if (host is None) != (before is None):
             self._bundle_again()
             self.forget_kinds()
+        if host and (listener := self._listener()) is not None:
+            listener.spans_all_ranks()
 
     def _bundle_again(self) -> None:
         """Cut bundles for the present ranks; nodes of other sizes have had other ones."""
@@ -211,23 +228,44 @@ class NodeReduction:
         """Count backward passes from 0 again; up to another number, where one is given."""
         self.passes, self._done_passes = passes or self.passes, 0
 
-    def synchronize(self, *, again: bool = True) -> None:
+    def synchronize(self) -> None:
         """Reduce the gradients that no backward has reduced, as Horovod's ``synchronize`` does.
 
         There are some after fewer backward passes than a reduction waits for, as at the end of an
         epoch (they are not rescaled), and where the program has computed gradients by itself.
         While the reduction is paused, nothing happens.
+        """
+        if not self._notice_privacy():
+            self._complete_gradients(again=True)
+
+    def before_step(self, *, again: bool) -> None:
+        """Do what ``synchronize`` does, also under Opacus, which has added its noise by now.
 
         Args:
             again: whether to average once more the gradients that the program has replaced since;
                 False if a rank of the node has joined.
         """
+        if self.is_private and not self._following:
+            self._averaged.weighed.clear()  # Hooks have weighed gradients that are gone now.
+        self._complete_gradients(again=again)
+
+    def _complete_gradients(self, *, again: bool) -> None:
         if self.passes == PAUSED:
             return
         if 0 < self._done_passes < self.passes or not self._complete:
             self._reduce()
-        elif again and self._averaged.any:
-            self._average_replaced()
+        elif self._averaged.any:
+            self._average_replaced(in_node=again)
+
+    def _parameters(self) -> Iterator[torch.Tensor]:
+        return (p for bundle in self._bundles for _, p in bundle.members)
+
+    def _notice_privacy(self) -> bool:
+        """Return ``is_private``; a script may call Opacus after it has wrapped its optimizer."""
+        if not self.is_private and privacy.are_private(self._parameters()):
+            self.is_private = True
+            self._reducers.keep_exact(privacy.CAUSE)
+        return self.is_private
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -262,8 +300,8 @@ class NodeReduction:
         with self._in_hook:
             if parameter.is_cuda:
                 cuda.order_gradient(parameter.device)
-            if self._ending() is None:
-                self._begin_pass()
+            if self._ending() is None and not self._begin_pass():
+                return
             key = id(parameter)
             bundle = self._bundle_of[key]
             if bundle.sharded:  # It is weighed as a whole: the factor's mean over nodes is 1.
@@ -281,12 +319,14 @@ class NodeReduction:
             if self._under_way or not self._begun:
                 self._announce(wait=False)
 
-    def _begin_pass(self) -> None:
+    def _begin_pass(self) -> bool:
         """Queue a call for the time when all gradients of this backward exist, as DDP does.
 
         The call belongs to the backward: if that raises, it is gone, and the next pass forgets
-        what had begun.
+        what had begun. Returns False under Opacus, whose backward passes reduce nothing.
         """
+        if self._notice_privacy():
+            return False
         self._forget()
         self._choose_ranks()
         ending = functools.partial(self._at_end_of_backward)
@@ -294,6 +334,7 @@ class NodeReduction:
         # FSDP and DDP end their reductions in such a function, which may be queued later.
         last = functools.partial(at_end_of_backward, ending)
         at_end_of_backward(last if self._ends_last else ending)
+        return True
 
     def _may_launch(self, bundle: Bundle) -> bool:
         """Return whether a bundle whose gradients are all final can be reduced during backward."""
@@ -359,7 +400,7 @@ class NodeReduction:
 
         On a GPU the hooks run ahead of the device, and the result belongs to the program's stream.
         """
-        return launched.error is None and all(
+        return not (launched.error or self._has_own_compressor) and all(
             tensor is parameter.grad and tensor.is_cpu and id(parameter) not in self._sparse
             for (_, parameter), (tensor, _) in zip(
                 launched.members, launched.prepared, strict=False
@@ -385,7 +426,7 @@ class NodeReduction:
 
     def _reduce(self) -> None:
         """Reduce every gradient, those under way included, and wait."""
-        self._done_passes = 0
+        self._done_passes, self._has_all_reduced = 0, self._reducers.all_reduces_between_nodes
         if not self._begun:
             self._choose_ranks()
         if self._host and self._bundles:
@@ -400,6 +441,8 @@ class NodeReduction:
             self._learn_kinds(*asked)
             self._launch_rest(but=set())
         self._announce(wait=True)
+        if self._host and self._host.fp16:
+            self._repeat_outside_fp16()
         while self._under_way:  # Only those over all ranks are left.
             self._collect(self._under_way.popleft())
         self._begun, averaged = False, list[Named]()
@@ -415,6 +458,31 @@ class NodeReduction:
         finally:  # Only now: an all-reduce between nodes fills zeros, and replaces sparse ones.
             self._leave(averaged)
 
+    def _repeat_outside_fp16(self) -> None:
+        """Begin again in their own dtype the gradients that leave the range of fp16 on any rank."""
+        sent = [
+            (name, p)
+            for bundle in self._bundles
+            for name, p in bundle.members
+            if p.requires_grad and is_wider_than_fp16(p) and p.numel() and id(p) not in self._sparse
+        ]
+        if not sent or self._is_joined_in_horovod:
+            return
+        peaks, ranks = compat.peaks([p.grad for _, p in sent]), self._process_set
+        leaves = leaves_fp16(peaks, ranks.size(), self.options.gradient_predivide_factor)
+        flags, name = self._for_reduction(leaves.float()), f"{self._reducers.prefix}.outside_fp16"
+        handle = hvd.allreduce_async_(flags, name=name, op=hvd.Sum, process_set=ranks)
+        watched(handle, functools.partial(self._facts, sent))
+        misfits = [*compress(sent, flags.tolist())]
+        self._not_in_fp16 = {id(p) for _, p in misfits}
+        while self._under_way:  # Their results are not used.
+            self._collect(self._under_way.popleft())
+        self._not_in_fp16 = set()
+        for member in misfits:
+            prepared = [self._prepare(member, cast(Any, member[1].grad), may_halve=False)]
+            handles = self._begin([(f"{member[0]}.exact", member[1])], prepared, ranks)
+            self._under_way.append(Launched(handles, [member], prepared))
+
     def _report_end(self) -> None:
         seconds = self._host_wait.stop() if self._host else None
         if (listener := self._listener()) is not None:
@@ -422,15 +490,20 @@ class NodeReduction:
                 listener.waited_for_host(seconds)
             listener.reduced()
 
-    def _average_replaced(self) -> None:
+    def _average_replaced(self, *, in_node: bool) -> None:
         """Average again, if averaged gradients have grown, or the program has replaced them.
 
         Those computed from averaged ones are equal in the node, and stay as they are. It is no
         further round: other nodes count what ``_reduce`` does.
         """
-        members = [p for bundle in self._bundles for _, p in bundle.members]
-        replaced = self.options.op == hvd.Average and self._averaged.replaced(members)
-        if not (replaced or self._averaged.grown):
+        members = [*self._parameters()]
+        replaced = self._averaged.replaced(members)
+        if replaced and self._has_all_reduced:
+            self._reducers.average_replaced(members)
+            self._leave([member for bundle in self._bundles for member in bundle.members])
+            return
+        is_due = (replaced and self.options.op == hvd.Average) or self._averaged.grown
+        if not (in_node and is_due and self._averages_in_node):
             return
         dropped = [p for p in members if p.grad is None]
         # Other nodes may have replaced none.
@@ -519,6 +592,8 @@ class NodeReduction:
         if bundle.sharded and members:
             gradients = [_without_partial_sums(members[0][1])]
         self._final.accept(members)
+        if self._host and (listener := self._listener()) is not None:
+            listener.leaving_for_host(p for _, p in members)
         parts = [(members, gradients)] if members else []
         if self._sparse and (rows := [n for n, p in members if cast(Any, p.grad).is_sparse]):
             if bundle.asked and len(bundle.members) > 1:
@@ -529,6 +604,8 @@ class NodeReduction:
             if (ranks := self._set_of(some[0][1])) is not None:
                 launched.prepared = [*map(self._prepare, some, tensors)]
                 launched.handles = self._begin(some, launched.prepared, ranks)
+            elif self._has_own_compressor and not (tensors[0].is_sparse or self._following):
+                launched.prepared = [*map(self._prepare, some, tensors)]  # the mean of one rank
             bundle.launched.append(launched)
             self._under_way.append(launched)
 
@@ -559,7 +636,9 @@ class NodeReduction:
         """Whether this rank must start no operation over all ranks; it steps with its zeros."""
         return self._following and self._reducers.may_meet_join(self._process_set)
 
-    def _prepare(self, member: Named, gradient: torch.Tensor) -> tuple[torch.Tensor, Any]:
+    def _prepare(
+        self, member: Named, gradient: torch.Tensor, *, may_halve: bool = True
+    ) -> tuple[torch.Tensor, Any]:
         """What Horovod reduces in place for one gradient."""
         if gradient.is_sparse:
             return gradient, None
@@ -570,7 +649,7 @@ class NodeReduction:
             sums_bfloat16 = getattr(hvd, "sums_bfloat16", None)  # Horovod itself does not.
             tensor = tensor if sums_bfloat16 and sums_bfloat16(tensor) else tensor.float()
         compressed, context = self.options.compression.compress(tensor)
-        if self._host and self._host.fp16 and is_wider_than_fp16(gradient):
+        if may_halve and self._host and self._host.fp16 and is_wider_than_fp16(gradient):
             compressed = compressed.half()  # ``_decompress`` copies it back.
         compressed = countable(on_supported_device(compressed), "the gradient of", member[0])
         return compressed.contiguous(), context
@@ -620,7 +699,9 @@ class NodeReduction:
                 indices, values = results
                 divisor = self._process_set.size() if self.options.op == hvd.Average else 1
                 parameter.grad = sparse.added(indices, values, divisor, parameter)
-            elif tensor is not gradient:
+            elif id(parameter) in self._not_in_fp16:
+                continue
+            elif tensor is not gradient or self._has_own_compressor:
                 shard = local(gradient)
                 target = torch.view_as_real(shard) if shard.is_complex() else shard
                 copies.append((tensor, context, target))
@@ -634,7 +715,7 @@ class NodeReduction:
         for _, parameter in rows:  # The optimizer may know no other kind.
             if parameter.grad is not None and not parameter.grad.is_sparse:
                 parameter.grad = parameter.grad.to_sparse(self._sparse[id(parameter)])
-        self._final.accept(launched.members if launched.handles else rows)
+        self._final.accept(launched.members if launched.prepared else rows)
 
     def _decompress(self, copies: Sequence[tuple[torch.Tensor, Any, torch.Tensor]]) -> None:
         """Decompress each reduced tensor, with its context, into its gradient."""
@@ -655,8 +736,12 @@ class NodeReduction:
 
     def _leave(self, members: Sequence[Named]) -> None:
         """Remember the averaged gradients, to tell them from those that the program sets."""
-        if self._reducers.process_set is not None or self._reducers.scales():
+        if self._averages_in_node or self._has_all_reduced:
             self._averaged.leave(member for member in members if member[1].grad is not None)
+
+    @property
+    def _averages_in_node(self) -> bool:
+        return self._reducers.process_set is not None or self._reducers.scales()
 
     def _zeros(self, parameter: torch.Tensor) -> torch.Tensor:
         """A gradient of zero, of the kind that the others have."""

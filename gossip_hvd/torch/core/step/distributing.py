@@ -83,8 +83,9 @@ def _warn_of_uneven_nodes(model: Model) -> None:
     cluster, method = model.session.cluster, model.method
     if len(set(cluster.node_sizes)) > 1 and not cluster.shares and not method.needs.replicated:
         ranks = [len(node) for node in cluster.nodes]
-        model.warn_of_gossip(
+        model.object_to_gossip(
             "uneven nodes",
+            "its nodes have different numbers of ranks, and would all count the same",
             f"the nodes have between {min(ranks)} and {max(ranks)} ranks. With this optimizer each "
             "node counts the same in the result, whatever its number of ranks; with SGD each rank "
             "does.",

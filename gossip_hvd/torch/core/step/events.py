@@ -23,6 +23,7 @@ from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.session import current
 from gossip_hvd.torch.core.checks import mistakes
 from gossip_hvd.torch.core.checks.checked_steps import CheckedSteps
+from gossip_hvd.torch.core.checks.gossip_guards import StepCollectives
 from gossip_hvd.torch.core.checks.habits import TORCH_CHECKS
 from gossip_hvd.torch.core.checks.local_parameters import replicate
 from gossip_hvd.torch.core.checks.merged_weights import weights_to_compare
@@ -90,6 +91,7 @@ class Training:
         self.shadows = Shadows(model, self.parameters, optimizer)
         self.projections = Projections(model)
         self._script = SkippingScript(model, self.parameters)
+        self._collectives = StepCollectives(model)
         seen = Observed(
             model,
             optimizer,
@@ -139,6 +141,14 @@ class Training:
         if self._early:
             parameters.notice_load()  # Later it would discard the round that begins now.
             self._early.begin()
+
+    def spans_all_ranks(self) -> None:
+        """The host library will average the gradients of the pass that begins."""
+        self._checked.spans_all_ranks()
+
+    def leaving_for_host(self, parameters: Iterable[torch.Tensor]) -> None:
+        """It is about to overwrite these gradients."""
+        self._checked.leaving_for_host(parameters)
 
     @property
     def streams(self) -> Streams | None:
@@ -191,6 +201,7 @@ class Training:
         self.shadows.pending = self.shadows.leader is not None
         iterations.reduced(self.model)
         self._script.hand_to_script()
+        self._collectives.backward_ended()
 
     def before_step(self, closure: Closure | None) -> Closure | None:
         """The optimizer is about to step; returns the closure that it is to call."""
@@ -198,7 +209,7 @@ class Training:
         model.reclaim()
         self._refuse_wrong_step(closure)
         self.sampler.step_called()
-        if closure is None and not self._skipping:
+        if closure is None and (self.reduction.is_private or not self._skipping):
             self._synchronize()
         self._script.take_back()
         # The learning rates may have changed since backward.
@@ -225,6 +236,7 @@ class Training:
 
     def after_step(self) -> None:
         """The optimizer has stepped."""
+        self._collectives.stepped()
         self._checked.after_step()
         if self._early:
             self._early.after_step()
@@ -309,7 +321,8 @@ class Training:
 
     def _synchronize(self) -> None:
         # If a rank of the node has joined, the node takes the leader's step.
-        self.reduction.synchronize(again=self.shadows.leader is None and not self.shadows.following)
+        is_led = self.shadows.leader is not None or self.shadows.following
+        self.reduction.before_step(again=not is_led)
 
     def _rates(self) -> list[float]:
         """The learning rate of every field."""

@@ -13,6 +13,9 @@ from gossip_hvd.adapter.model import Model
 from gossip_hvd.torch.core.checks.unit_rows import UnitRows
 from gossip_hvd.torch.core.reduction.gradients import Names
 
+FIRST_STEPS = 5
+"""Rows that still have length 1 after so many rounds are kept so, and have not only begun so."""
+
 
 class Projections:
     """The functions of ``optimizer.gossip.after_mixing``; without any, rows are watched.
@@ -49,6 +52,12 @@ class Projections:
         """It has stepped, and nothing is mixed yet."""
         if self._watching and self._model.method.needs.drifts:
             self._rows.after_step(names)
+            for rows in (
+                self._rows.kept_by_optimizer if self._model.engine.number >= FIRST_STEPS else ()
+            ):
+                self._model.factory.evidence.forbid_gossip(
+                    f"the optimizer keeps {rows} at length 1"
+                )
 
     def averaging(self, names: Names) -> AbstractContextManager[None]:
         """Around an exact average; all ranks must call, and owe no rounds."""

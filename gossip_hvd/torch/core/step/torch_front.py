@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from gossip_hvd.adapter.checks.gossip_guards import WeightEdits
 from gossip_hvd.adapter.checks.merged_model import checking_merge
 from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.front import Gossip
@@ -27,7 +28,6 @@ from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.core.checks.masks import require_equal_masks, untrained_beside
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
-from gossip_hvd.torch.core.operations.backend import horovod
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor, refuse_fsdp1
 from gossip_hvd.torch.core.reduction.gradients import Named
 from gossip_hvd.torch.core.reduction.host_library import connect_host
@@ -96,8 +96,8 @@ class TorchGossip(Gossip):
         }
         run_all_pending()
         require_agreement(current.world, name_of("DistributedOptimizer"), facts)
-        how = reduction.compression, reduction.op, reduction.gradient_predivide_factor
-        given = Arguments.of(horovod, *how, reduction.groups, segments)
+        how = reduction.compression, reduction.gradient_predivide_factor
+        given = Arguments.of(*how, reduction.groups, segments)
         sharded = any(is_dtensor(p) for _, p in named)
         merging = either(
             horovod="hvd.average_parameters(model)", attach="gossip.average_parameters()"
@@ -178,6 +178,7 @@ class TorchGossip(Gossip):
             >>> round(rows[0].norm().item(), 4)
             1.0
         """
+        self._training.checks.remove(WeightEdits)  # The script has provided for its constraint.
         return self._training.projections.add(function)
 
     def average_parameters(self, *, check_masks: bool = True, exact: bool = False) -> None:

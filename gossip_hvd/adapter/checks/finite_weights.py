@@ -1,0 +1,51 @@
+"""Ends a job of ``method="auto"`` whose weights are not finite, also while it all-reduces.
+
+Gossip looks at every weight that it mixes. An all-reduce sends none, so they are sampled.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+
+from gossip_hvd.adapter.checks.check import Check
+from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.sampling.sampler import Values
+from gossip_hvd.adapter.sampling.samples import Sample
+from gossip_hvd.adapter.step_listeners import StepListener
+from gossip_hvd.errors import NotFiniteError
+
+PERIOD = 32
+"""The rounds between two looks; each sums all weights."""
+
+
+class FiniteWeights(Check):
+    """Runs on every rank; under an all-reduce they all find the same."""
+
+    topic, reads = "finite weights", Values.WEIGHTS
+
+    def start(self) -> bool:  # noqa: D102
+        model = self.sampler.model()
+        return self.sampler.chooses_method and bool(model and model.options.nan_policy == "raise")
+
+    def is_due(self) -> bool:  # noqa: D102
+        return self.sampler.all_reduces and self.sampler.rounds % PERIOD == PERIOD - 1
+
+    def on_weights(self, sample: Sample) -> None:  # noqa: D102
+        bad = np.flatnonzero(~np.isfinite(sample.values).all(axis=1))
+        if bad.size and (model := self.sampler.model()):
+            model.listeners.add(_Refusal(sample.names[bad[0]]))
+
+
+class _Refusal(StepListener):
+    """Raises in the step itself, since an error of a check only ends that check."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def reduced(self, model: Model) -> None:
+        model.listeners.remove(_Refusal)
+        raise NotFiniteError(
+            f"rank {model.session.world.rank}, round {model.engine.number}: values of "
+            f"{self._name!r} are not finite (NaN or infinite). Look at the data, the loss and the "
+            "learning rate; nan_policy='ignore' does not look."
+        )

@@ -1,0 +1,25 @@
+"""Says which gradients the host library can average in fp16 when ``method="auto"`` has chosen that.
+
+A tensor whose largest magnitude leaves this range on any rank is averaged in its own dtype, since
+its sum could overflow, or all its values could be rounded to zero.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+LARGEST, SMALLEST = 65504.0, 2.0**-24
+"""The range of float16."""
+
+
+def leaves_fp16(peaks: Any, ranks: int, predivide: float) -> Any:
+    """Return for each peak whether it does; NaN stays NaN in fp16, and so counts as fitting.
+
+    Args:
+        peaks: the largest magnitude of each of this rank's gradients, as a tensor or an array.
+        ranks: whose gradients are summed, perhaps after a division by their number.
+        predivide: Horovod's ``gradient_predivide_factor``.
+    """
+    least = 4 * ranks * SMALLEST * max(1.0, predivide)
+    most = LARGEST / (2 * ranks) * min(1.0, predivide)
+    return (peaks > most) | ((peaks > 0) & (peaks < least))

@@ -1,0 +1,187 @@
+"""No lossy all-reduce makes a finite gradient infinite or a tensor zero, or runs unproven."""
+
+from __future__ import annotations
+
+import math
+from unittest import mock
+
+import horovod.torch as horovod
+import numpy as np
+import pytest
+import torch
+from rank import Rank
+from ranks import Job, on_ranks
+from scripted import scripted
+from torch import nn
+from warned import warned
+
+import gossip_hvd.torch as hvd
+from gossip_hvd.adapter.checks.data_skew import DataSkew
+from gossip_hvd.adapter.checks.quantization_error import QuantizationError
+from gossip_hvd.errors import NotFiniteError
+from gossip_hvd.tuning import policy
+from gossip_hvd.tuning.config import LOSSY
+
+pytestmark = pytest.mark.large_model
+
+JOBS = [Job(2), Job(3, "auto", 2)]
+FOR_RAW_FEATURES = frozenset({"host-fp16", "five-levels"})
+EXPONENTS = {
+    torch.float16: (-3, 4),
+    torch.bfloat16: (-30, 30),
+    torch.float32: (-30, 30),
+    torch.float64: (-60, 60),
+}
+"""Of ten: the sizes of gradients whose exact mean is finite and not zero."""
+
+
+def drawn(seed, step, rank, parameters):
+    """Return a rank's gradients: of any scale, with spikes, and zero on some ranks or on all."""
+    common, own = (np.random.default_rng([seed, step, *more]) for more in ((), (rank,)))
+    gradients = []
+    for p in parameters:
+        least, most = EXPONENTS[p.dtype]
+        is_usual, exponent = step % 2 == 0, common.uniform(least, most)
+        values = own.normal(size=p.shape) * 10.0 ** (-1 if is_usual else exponent)
+        if own.random() < 0.15:
+            values.flat[own.integers(values.size)] = 10.0**most * own.choice([-1, 1])
+        is_zero = common.random() < 0.1, own.random() < 0.2
+        gradients.append(torch.from_numpy(values * (not any(is_zero))).to(p.dtype))
+    return gradients
+
+
+@on_ranks(JOBS)
+def test_any_finite_gradients_stay_finite_and_no_tensor_vanishes(me: Rank) -> None:
+    for seed, name in enumerate(2 * sorted(LOSSY)):
+        random = np.random.default_rng(seed)
+        dtypes = [torch.float32, *random.choice([*EXPONENTS], 3)]
+        parameters = [nn.Parameter(torch.zeros(random.integers(20, 400), dtype=d)) for d in dtypes]
+        parameters[2].requires_grad_(False)
+        timing = "blocking" if seed >= len(LOSSY) else None
+        with scripted({0: name}):
+            optimizer = torch.optim.SGD(parameters[:3], 0.0)
+            hvd.DistributedOptimizer(optimizer, method="auto", timing=timing)
+            for step in range(12):
+                parameters[2].requires_grad_(step >= 4)
+                if step == 8:
+                    optimizer.add_param_group({"params": parameters[3:]})
+                trained = parameters[: 2 + step // 4]
+                every = [drawn(seed, step, rank, trained) for rank in range(me.size)]
+                optimizer.zero_grad()
+                torch.autograd.backward([p * 1 for p in trained], every[me.rank])
+                for p, *terms in zip(trained, *every, strict=True):
+                    terms, found = torch.stack(terms).double(), p.grad.double()
+                    where = name, seed, step, p.dtype
+                    assert found.isfinite().all(), where
+                    assert found.any() == terms.any(), where
+                    assert found.abs().max() <= 64 * terms.abs().max(), where
+                    assert len(set(me.gather(found.numpy().tobytes()))) == 1, where
+                optimizer.step()
+
+
+def clipped_training(wrap, rank, spike, factor=1.0):
+    """Return the weights after steps with clipping, one of which has a spike on rank 1."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(32, 64), nn.Tanh(), nn.Linear(64, 16))
+    named = model.named_parameters(prefix=f"{spike}")
+    optimizer = wrap(torch.optim.SGD(model.parameters(), 0.05 / factor), named)
+    torch.manual_seed(1 + rank)
+    for step in range(8):
+        x = torch.randn(32, 32)
+        optimizer.zero_grad()
+        loss = factor * (model(x) - x[:, :16]).square().mean()
+        (loss * (spike if (step, rank) == (4, 1) else 1)).backward()
+        optimizer.synchronize()
+        nn.utils.clip_grad_norm_(model.parameters(), factor) if spike > 1 else None
+        with optimizer.skip_synchronize():
+            optimizer.step()
+    return nn.utils.parameters_to_vector(model.parameters()).detach()
+
+
+@on_ranks(JOBS)
+def test_spikes_and_tiny_gradients_train_as_under_horovod(me: Rank) -> None:
+    def ours(optimizer, named):
+        return hvd.DistributedOptimizer(optimizer, named, method="auto")
+
+    for spike, factor in ((1e8, 1.0), (1e13, 1.0), (1, 1e-18)):
+        expected = clipped_training(horovod.DistributedOptimizer, me.rank, spike, factor)
+        for name in ("host-fp16", "five-levels"):
+            with scripted({0: name}):
+                found = clipped_training(ours, me.rank, spike, factor)
+            is_exact = factor < 1 or name == "host-fp16"
+            assert (found - expected).norm() < (1e-4 if is_exact else 0.05), (name, spike)
+
+
+class Fit:
+    """A linear fit with Adam, in which every 16th feature is ``scale`` times the others."""
+
+    def __init__(self, me, scale=1.0, **options):
+        torch.manual_seed(0)
+        self.me, self.model, self.sizes = me, nn.Linear(128, 64), torch.ones(128)
+        self.sizes[::16] = scale
+        self.model.weight.data /= self.sizes
+        self.model.bias.requires_grad_(False)
+        self.optimizer = torch.optim.Adam(self.model.parameters(), 1e-6)
+        self.gossip = hvd.DistributedOptimizer(self.optimizer, method="auto", **options).gossip
+        torch.manual_seed(1 + me.rank)
+
+    def train(self, steps):
+        for _ in range(steps):
+            self.optimizer.zero_grad()
+            errors = self.model(torch.randn(16, 128) * self.sizes) - torch.randn(16, 64)
+            errors.square().mean().backward()
+            self.optimizer.step()
+            self.me.settle()  # The samples have arrived by the next step.
+        return self
+
+    @property
+    def evidence(self):
+        return self.gossip._model.factory.evidence.known
+
+
+@on_ranks(JOBS)
+def test_the_first_steps_of_horovods_all_reduce_show_which_bits_fit(me: Rank) -> None:
+    for scale, fitting in ((1, LOSSY), (300, FOR_RAW_FEATURES)):
+        with scripted({0: "host"}):
+            run = Fit(me, scale).train(2)
+            assert run.evidence.unproven == LOSSY
+            run.train(2)
+        assert me.rank or LOSSY - run.evidence.unproven == fitting
+
+
+@on_ranks([Job(2)])
+def test_the_evidence_outlives_an_engine_and_is_saved_whole(me: Rank) -> None:
+    with mock.patch.object(policy, "_next_trial", return_value=None):
+        run = Fit(me, 300).train(9)
+        found = run.evidence
+        assert found.ruled_out == LOSSY - FOR_RAW_FEATURES
+        run.model.bias.requires_grad_(True)
+        engine = run.gossip._model.engine
+        assert run.train(1).gossip._model.engine is not engine
+        assert run.gossip._model.engine.tuner.evidence.known == found
+        resumed = Fit(me)
+        resumed.model.bias.requires_grad_(True)
+        resumed.gossip.load_state_dict(run.gossip.state_dict())
+    assert resumed.evidence == found
+
+
+@on_ranks([Job(2)])
+def test_a_guard_that_cannot_start_forbids_what_it_guards(me: Rank) -> None:
+    with mock.patch.object(DataSkew, "start", side_effect=MemoryError):
+        assert Fit(me).evidence.forbids_gossip
+    with mock.patch.object(QuantizationError, "start", side_effect=MemoryError):
+        assert Fit(me).evidence.ruled_out == LOSSY
+
+
+@on_ranks([Job(2)])
+def test_a_weight_that_is_not_finite_ends_the_job_under_every_all_reduce(me: Rank) -> None:
+    for name in ("host", "host-fp16", "allreduce", "five-levels"):
+        with scripted({0: name}):
+            run = Fit(me).train(29)
+            run.model.weight.data[5, 7] = math.nan
+            with pytest.raises(NotFiniteError, match=r"round 31: values of .* are not finite"):
+                run.train(3)
+    with scripted({0: "host"}), warned(me):
+        run = Fit(me, nan_policy="ignore")
+        run.model.bias.data[0] = math.nan
+        assert run.train(33).model.weight.isnan().any()
