@@ -1,0 +1,1 @@
+"""Compares the verdicts of the check of quantization errors with the losses of the candidates."""
