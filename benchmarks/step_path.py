@@ -43,7 +43,7 @@ def executed() -> Counter[Path]:
     torch.manual_seed(0)
     model = torch.nn.Sequential(*(torch.nn.Linear(256, 256) for _ in range(3)))
     sgd = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-    optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters())
+    optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), method="crossover")
     while (step := step + 1) < TRACED.stop:
         optimizer.zero_grad()
         model(torch.randn(8, 256)).square().mean().backward()

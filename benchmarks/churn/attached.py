@@ -12,6 +12,7 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.churn.training import BATCH, CHECK, KILOBYTES, Log, options_of, torch_text, verify
+from benchmarks.gossiping import gossiping
 from gossip_hvd.job import session
 from gossip_hvd.torch import ddp
 
@@ -26,7 +27,7 @@ def main() -> None:
     model = torch.nn.parallel.DistributedDataParallel(torch_text.Transformer())
     optimizer = torch.optim.AdamW(model.parameters(), 2e-3)
     os.setpriority(os.PRIO_PROCESS, 0, 0)  # See ``WHILE_STARTING``.
-    gossip = ddp.attach(model, optimizer, **options_of(sys.argv[3:]))
+    gossip = ddp.attach(model, optimizer, **gossiping(options_of(sys.argv[3:])))
     log = Log(folder)
     log.write("ready")
     for step in gossip.steps(sys.maxsize, start=1):

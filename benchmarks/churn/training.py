@@ -18,6 +18,7 @@ from typing import Any
 import torch
 
 import gossip_hvd.torch as hvd
+from benchmarks.gossiping import gossiping
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "examples"))
 import torch_text
@@ -59,7 +60,7 @@ def main() -> None:
     model = torch_text.Transformer()
     adam = torch.optim.AdamW(model.parameters(), 2e-3)
     options = options_of(sys.argv[3:])
-    optimizer = hvd.DistributedOptimizer(adam, model.named_parameters(), **options)
+    optimizer = hvd.DistributedOptimizer(adam, model.named_parameters(), **gossiping(options))
     state = hvd.elastic.TorchState(model, optimizer, step=0, over=False)
     state.register_reset_callbacks([lambda: log.write("members", nodes=hvd.nodes())])
 

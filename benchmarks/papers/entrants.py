@@ -68,7 +68,9 @@ METHODS = {
     "Horovod, fp16": Entrant(HOROVOD, {"compression": "fp16"}),
     "Crossover-SGD, fp16": Entrant(OURS, {"wire_dtype": "float16"}, "Horovod, fp16"),
     "Horovod, 4 hosts of 2": Entrant(HOROVOD, node_size=2),
-    "Crossover-SGD, 4 groups of 2": Entrant(OURS, {}, "Horovod, 4 hosts of 2", node_size=2),
+    "Crossover-SGD, 4 groups of 2": Entrant(
+        OURS, {"method": "crossover"}, "Horovod, 4 hosts of 2", node_size=2
+    ),
 }
 """The methods of the papers, and Horovod with equal bits."""
 

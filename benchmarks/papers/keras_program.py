@@ -17,6 +17,7 @@ import keras
 import numpy as np
 import tensorflow as tf
 
+from benchmarks.gossiping import gossiping
 from benchmarks.papers.cases import Case, Run, append_run, times_of
 from benchmarks.papers.entrants import (
     BATCH,
@@ -108,7 +109,9 @@ def train(hvd: Any, case: Case) -> Run:
     optimizer = task.optimizer(task.rate)
     if entrant.gossips:
         model, callbacks = keras.Model(*layers), [steps, hvd.callbacks.GossipCallback()]
-        optimizer = hvd.DistributedOptimizer(optimizer, seed=case.seed, **entrant.options)
+        optimizer = hvd.DistributedOptimizer(
+            optimizer, seed=case.seed, **gossiping(entrant.options)
+        )
     else:
         model, callbacks = HorovodModel(*layers), [steps]
         model.compression = entrant.options.get("compression", "none")

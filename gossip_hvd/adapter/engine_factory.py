@@ -33,7 +33,8 @@ from gossip_hvd.transport import Wire
 from gossip_hvd.transport.recorder import Recorder
 from gossip_hvd.tuning.config import ExchangeConfig, HostLibrary
 from gossip_hvd.tuning.evidence import EvidenceRecord
-from gossip_hvd.tuning.messages import METHOD_AUTO, RECIPE_AUTO
+from gossip_hvd.tuning.messages import METHOD_AUTO, RECIPE_AUTO, THE_JOB
+from gossip_hvd.tuning.savings import Savings
 from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 _tuners: JobTuners[Tuner] = JobTuners()
@@ -84,6 +85,9 @@ class EngineFactory:
         self._new_engine = current.add_model(method, options.nan_policy)
         self.facts, self.evidence = OptimizerFacts(), EvidenceRecord()
         self._tuners: weakref.WeakSet[Tuner] = weakref.WeakSet()
+        self._savings = Savings()
+        if options.is_auto_method:
+            current.closers[f"savings {self._number}"] = partial(_tell_savings, self._savings)
 
     def set_facts(self, facts: OptimizerFacts) -> None:
         """Take what the adapter has found out about the optimizer, also for the running tuner."""
@@ -191,6 +195,7 @@ class EngineFactory:
             gossip_overlaps=support.overlaps or not options.is_auto_method,
             host=support.host,
             number=self._number,
+            savings=self._savings,
         )
         return Tuner(auto, evidence=self.evidence, **common)
 
@@ -216,8 +221,15 @@ class EngineFactory:
             messages.warn(f"options: {sentence}", sentence, once=True)
 
 
+def _tell_savings(savings: Savings) -> None:
+    if text := savings.sentences():
+        messages.inform("savings", text, where="rank_0")
+
+
 def _typed(options: EngineOptions, asked: ExchangeConfig) -> str:
     """Return the arguments by which the program has left choices to the job."""
+    if options.limit:
+        return THE_JOB
     if options.is_auto_recipe:
         return METHOD_AUTO if options.is_auto_method else RECIPE_AUTO
     return ", ".join(f"{name}='auto'" for name, value in asked._asdict().items() if value == AUTO)

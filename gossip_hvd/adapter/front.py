@@ -38,7 +38,7 @@ class Gossip:
 
     @property
     def choice(self) -> MeasuredChoice | None:
-        """What ``method="auto"`` or ``recipe="auto"`` has measured and kept, as the job prints it.
+        """What a job that chooses its exchange has measured and kept, as it prints it.
 
         It is equal on all ranks. It is None until the first trials have ended, and with fixed
         options; during later trials it is the last result.
@@ -126,7 +126,8 @@ class Gossip:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a state of ``state_dict``; all ranks must call, each with its own.
 
-        Load model and optimizer first: an exchange that was in flight is sent again at once.
+        Load model and optimizer first: an exchange that was in flight is sent again at once. If
+        the saved job has gossiped and this one names no method, the replicas are merged.
 
         Args:
             state: the result of ``state_dict`` on this rank, in a job with the same nodes.
@@ -146,6 +147,9 @@ class Gossip:
         set_state(model.engine, saved)
         model.engine.replicas.suspect()
         model.listeners.remove(StartCheck)
+        if model.options.limit and not model.present_method.needs.replicated:
+            self.average_parameters()  # The first step also merges the optimizers' states.
+            model.engine.tuner.end_gossip()
 
     def begin_at(self, number: int) -> None:
         """Continue the method's schedule at a round, after a resume without ``load_state_dict``.

@@ -41,8 +41,10 @@ from gossip_hvd.job.context import Session
 from gossip_hvd.job.session import shut_down_first_at_exit
 from gossip_hvd.methods import AllReduce, Method
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+from gossip_hvd.methods.recipes import BASELINE
 from gossip_hvd.transport.recorder import Recorder
-from gossip_hvd.tuning.config import ALL_REDUCES
+from gossip_hvd.tuning.config import ALL_REDUCES, LOSSY
+from gossip_hvd.tuning.messages import NO_METHOD
 
 _counter = itertools.count()
 
@@ -204,7 +206,8 @@ class Model:
     @property
     def has_local_steps(self) -> bool:
         """Whether nodes step with their own gradients, so that the kind of optimizer matters."""
-        never_gossips = self.steps_later and self.options.is_auto_method  # as under a tape
+        options = self.options
+        never_gossips = options.limit or (self.steps_later and options.is_auto_method)  # a tape
         is_alone = self.session.roster.stays_alone
         return self.method.needs.has_local_steps and not (is_alone or never_gossips)
 
@@ -277,7 +280,7 @@ class Model:
     ) -> None:
         """Make the engine, or a new one for other parameters or for a saved state."""
         support = support._replace(host=self.host.library)
-        self._keep_own_compressor()
+        self._limit_choice()
         if state is not None:  # If it is refused, the old engine stays.
             self.session.recovery.agreed_state(
                 state, self.factory.build(layout, memory, support, may_poll=False), earlier_layouts
@@ -308,17 +311,24 @@ class Model:
                 self.listeners.add(FirstRoundsReport())
             self.factory.warn_of_options(layout, delegated=self.delegated)
 
-    def _keep_own_compressor(self) -> None:
-        """Keep ``method="auto"`` to the host library, which alone sums what such a class makes."""
-        name, evidence = self._compression, self.factory.evidence
-        is_choosing = self.options.is_auto_method and not self.session.roster.stays_alone
-        if name in COMPRESSORS.values() or not is_choosing:
+    def _limit_choice(self) -> None:
+        """Keep a job that chooses its method to what its options and its compressor allow."""
+        name, evidence, limit = self._compression, self.factory.evidence, self.options.limit
+        if not self.options.is_auto_method or self.session.roster.stays_alone:
             return
-        if self.host.library() is None:
+        has_host = self.host.library() is not None
+        if limit:
+            others = LOSSY.union(ALL_REDUCES if has_host else ())
+            is_fixed = limit == BASELINE
+            evidence.impose(others if is_fixed else frozenset(), "" if is_fixed else NO_METHOD)
+        if name in COMPRESSORS.values():
+            return
+        if not has_host:  # That alone sums what such a class makes.
             raise ConfigError(
-                f"method 'auto' cannot apply the compression {name} between nodes, since Horovod "
-                "does not span all ranks of this job. Leave it out, and the job compresses by "
-                "itself; or name a method, which applies it to each node's mean."
+                f"this job cannot apply the compression {name} between nodes, since Horovod's "
+                "all-reduce does not connect them, as on an emulated link or under fault "
+                "tolerance. Leave it out, and the job compresses by itself; or name a method, "
+                "which applies it to each node's mean."
             )
         cause = f"the script has a compression of its own, {name}"
         evidence.forbid_gossip(cause)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal, TypeVar
 
+from gossip_hvd import messages
 from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.blocks import BLOCKS, DefaultSegments, Segments
 from gossip_hvd.buffer.layout import require_aligned
@@ -20,9 +21,9 @@ from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.job.first_lines import Start
 from gossip_hvd.methods import METHODS, Crossover, Method, method_of
 from gossip_hvd.methods.drift_correction import DriftCorrection, require_no_staleness
-from gossip_hvd.methods.plan import BACKWARD, LONGEST, PAPERS, TIMINGS
-from gossip_hvd.methods.recipes import AUTO, RECIPES, take_recipe
-from gossip_hvd.settings import given, setting
+from gossip_hvd.methods.plan import BACKWARD, BLOCKING, LONGEST, PAPERS, TIMINGS
+from gossip_hvd.methods.recipes import AUTO, BASELINE, RECIPES, take_recipe
+from gossip_hvd.settings import compared, given, setting
 from gossip_hvd.transport.traffic import Traffic
 from gossip_hvd.tuning.config import open_options
 from gossip_hvd.tuning.steps_needed import DRIFT_CORRECTION_PAYS
@@ -30,8 +31,20 @@ from gossip_hvd.tuning.steps_needed import DRIFT_CORRECTION_PAYS
 PROGRESS = ("auto", "thread", "hooks")
 QUANTIZER_OPTIONS = ("bits", "normalize", "levels")
 FEWEST_ASKS = 4
+OF_ALL_REDUCES = {
+    "timing": (BACKWARD, BLOCKING, "atc"),
+    "nan_policy": ("raise", "ignore"),
+    "staleness": (0,),
+    "lr_correction": (False,),
+    "drift_correction": (False,),
+}
+"""The values that need no gossip, for the options whose other values do."""
+
 PIECE, CHUNK = 1 << 18, 1 << 22
 WIRE_DTYPES = (None, *(name for name, codec in CODECS.items() if codec.gossips))
+
+DEFAULT = "default"
+"""Stands for the method of a program that names none."""
 
 NOTHING_TO_CHOOSE = (
     "recipe='auto' has no effect: this method and the options beside it leave neither timing nor "
@@ -49,11 +62,12 @@ WireDtype = Literal[
 ]  # fmt: skip
 
 SHARED_OPTIONS = """\
-method: how nodes train together: ``"crossover"``, ``"gossip"``, ``"allreduce"``, the name of
-    another method, or a ``Method``. By default ``GOSSIP_HVD_METHOD``, else ``"crossover"``.
-    With ``"auto"`` the job begins with Horovod's own all-reduce, or that of ``torch.distributed``.
-    It tries fewer bits and gossip, and keeps what reaches the same loss soonest. That implies
-    ``recipe="auto"`` and ``lr_correction``.
+method: how nodes train together; by default ``GOSSIP_HVD_METHOD``. Without one, the job
+    begins with Horovod's own all-reduce, or that of ``torch.distributed``, and sends fewer
+    bits if that is faster and their error is small. All ranks keep equal weights.
+    ``"auto"`` may also gossip, which implies ``recipe="auto"`` and ``lr_correction``.
+    ``"crossover"``, ``"gossip"``, ``"allreduce"``, another name or a ``Method`` runs that
+    method alone. An option that only gossip has, such as ``wire_dtype``, implies ``"crossover"``.
 recipe: by default ``GOSSIP_HVD_RECIPE``. ``"auto"`` measures the link, and chooses
     ``timing`` and ``wire_dtype`` for ``method`` unless they are given. The others are
     tested combinations, in place of ``method``. ``"accurate"`` is an all-reduce of
@@ -117,8 +131,9 @@ class EngineOptions:
         drift_rules: those that ``drift_correction`` has with the optimizer; see ``for_optimizer``.
         is_auto_recipe: whether the program has asked for ``recipe="auto"``; no option by itself.
         auto_segments: whether that recipe may give all segments one peer; no option either.
-        is_auto_method: whether it has asked for ``method="auto"``. The job's method is then the
-            gossip to which it may change, and the engine's is the one that runs.
+        is_auto_method: whether the job chooses its method. The job's method is then the gossip to
+            which ``method="auto"`` may change, and the engine's is the one that runs.
+        limit: what limits that choice: ``DEFAULT`` forbids gossip, and ``BASELINE`` any change.
         given: which of ``timing``, ``wire_dtype`` and ``segments`` the program gives, for advice.
     """
 
@@ -139,6 +154,7 @@ class EngineOptions:
     auto_segments: bool = field(default=False, metadata={"derived": True})
     given: tuple[str, ...] = field(default=(), compare=False, metadata={"derived": True})
     is_auto_method: bool = field(default=False, metadata={"derived": True})
+    limit: str = field(default="", metadata={"derived": True})
 
     @classmethod
     def names(cls) -> list[str]:
@@ -206,7 +222,7 @@ class EngineOptions:
 
     def typed_name(self, method: Method) -> str:
         """Return the name by which messages call the job's method: the one that the user knows."""
-        return AUTO if self.is_auto_method else method.name
+        return self.limit or (AUTO if self.is_auto_method else method.name)
 
     def may_overlap(self, method: Method) -> bool:
         """Return whether this timing and a method let rounds start during backward."""
@@ -249,16 +265,21 @@ def choose(
     """
     options.update(recipe_from_environment(method, options))
     recipe, bits = options.get("recipe"), options.get("bits")
+    implied = Crossover.name if _asks_for_gossip(options, segments) else DEFAULT
     method, default = take_recipe(method, options), options.get("timing") is None
-    named = setting("METHOD", method)
-    if named == AUTO and (staleness := options.get("staleness")):
+    named = setting("METHOD", method) or implied
+    _warn_of_variable(method, named)
+    is_auto = named in (AUTO, DEFAULT, BASELINE)
+    if is_auto and (staleness := options.get("staleness")):
         raise ConfigError(
-            f"staleness={staleness} does not fit method 'auto', whose all-reduce waits for every "
-            "node: leave it out, or name a method such as 'crossover'."
+            f"staleness={staleness} does not fit method {named!r}, whose all-reduce waits for "
+            "every node: leave it out, or name a method such as 'crossover'."
         )
     common = EngineOptions.take(options)
-    if named == AUTO:
+    if is_auto:
         common = _for_auto_method(common, options)
+        if named != AUTO:
+            common = replace(common, limit=str(named), drift_correction=False)
         named, recipe = Crossover.name, AUTO
     chosen = method_of(named, EngineOptions.names(), **options)
     is_given = {
@@ -276,14 +297,32 @@ def choose(
     if default or common.timing == BACKWARD:
         reason = blocks(chosen) or why_it_blocks(chosen)
         common = replace(common, timing="atc" if reason else BACKWARD)
-    is_named = given("METHOD", method) or recipe == AUTO
-    loud = not is_named or bool(reason and not default)
+    loud = bool(reason and not default)
     note = _fewer_bits(chosen, common.timing, recipe if bits is None else None)
     if common.is_auto_method:
-        return chosen, common, Start(AUTO, AUTO, "", is_named, False)
+        return chosen, common, Start(common.typed_name(chosen), AUTO, "", False)
     if recipe == AUTO and not (AUTO in (common.timing, common.wire_dtype) or common.auto_segments):
         loud, note = True, NOTHING_TO_CHOOSE
-    return chosen, common, Start(chosen.name, common.timing, reason, is_named, loud, note)
+    return chosen, common, Start(chosen.name, common.timing, reason, loud, note)
+
+
+def _asks_for_gossip(options: Mapping[str, Any], segments: Segments) -> bool:
+    """Return whether a program has given an option that the default's all-reduces do not have."""
+    asked = {name for name, value in options.items() if value is not None}
+    asked -= {"seed", "chunk_bytes", "asks", "progress"}
+    has_option = any(options[name] not in OF_ALL_REDUCES.get(name, ()) for name in asked)
+    return has_option or not isinstance(segments, DefaultSegments)
+
+
+def _warn_of_variable(argument: str | Method | None, named: str | Method) -> None:
+    """Warn if ``GOSSIP_HVD_METHOD`` will not give the comparison that its user may expect."""
+    variable, text = compared("METHOD"), ""
+    if variable and variable != getattr(named, "name", named):
+        text = "has no effect, since the script's own arguments choose the method."
+    elif variable == "none" and argument is None:
+        text = f"exchanges nothing, so each node trains alone. For no plug-in, set {BASELINE}."
+    if text:
+        messages.warn("variable", f"GOSSIP_HVD_METHOD={variable} {text}", where="rank_0", once=True)
 
 
 def recipe_from_environment(

@@ -32,7 +32,7 @@ def repair_replicas(
 def _merged(reductions: int) -> str:
     return (
         f"the ranks average their gradients, and still had different weights after {reductions} "
-        "gradient reductions, so method='auto' has merged their weights and optimizer states. "
+        "gradient reductions, so the job has merged their weights and optimizer states. "
         "Likely causes: weights were loaded on some ranks and not broadcast; or a learning rate or "
         "a loss scale differs, as when a scheduler runs on one rank or has missed steps in join. "
         "Then they will part again."

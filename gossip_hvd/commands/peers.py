@@ -34,7 +34,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(given: argparse.Namespace) -> int:
     """Print one line for each round, stage and segment."""
     refuse_unknown()
-    method, seed = method_of(setting("METHOD", given.method)), setting("SEED", given.seed)
+    method = method_of(setting("METHOD", given.method) or "crossover")
+    seed = setting("SEED", given.seed)
     for name, most in (("nodes", NODES), ("rounds", ROUNDS), ("segments", SEGMENTS)):
         require_at_most(getattr(given, name), most, name, f"Give fewer --{name}.")
     product = given.nodes * given.rounds * given.segments

@@ -212,7 +212,7 @@ def _complete(given: argparse.Namespace) -> None:
     given.method = take_recipe(given.method, wire)
     chosen = {
         "timing": wire["timing"] or "atc",
-        "method": setting("METHOD"),
+        "method": setting("METHOD") or "crossover",
         "wire_dtype": wire["wire_dtype"],
         "seed": setting("SEED"),
         "optimizer": offer.optimizer,

@@ -20,7 +20,7 @@ from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.failures.redaction import HIDDEN, redacted
 from gossip_hvd.info.launch import launch_lines
 from gossip_hvd.methods import method_of
-from gossip_hvd.methods.recipes import AUTO
+from gossip_hvd.methods.recipes import AUTO, BASELINE
 from gossip_hvd.settings import PREFIX, VARIABLES, given, setting, stall_limits
 from gossip_hvd.transport.mpi.tuning import settings as tuned
 
@@ -115,7 +115,8 @@ def options() -> dict[str, dict[str, Any]]:
     """The method's options, the segments, and how the engine runs; each with its source."""
     defaults = EngineOptions.take({})
     engine = {name: getattr(defaults, name) for name in EngineOptions.names()}
-    method = {} if setting("METHOD") == AUTO else method_of(setting("METHOD")).options()
+    named = setting("METHOD")
+    method = {} if named in (None, AUTO, BASELINE) else method_of(named).options()
     values = {**method, "segments": "blocks", **engine}
     return {name: {"value": value, "from": _source(name.upper())} for name, value in values.items()}
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from gossip_hvd import messages
 from gossip_hvd.advice import either, name_of
 from gossip_hvd.methods.plan import plain_name
-from gossip_hvd.methods.recipes import AUTO
+from gossip_hvd.methods.recipes import AUTO, BASELINE
 from gossip_hvd.rendezvous.run_folder import current_run
 
 TIMING_EFFECTS = {
@@ -18,11 +18,12 @@ TIMING_EFFECTS = {
 }
 """What the first line of a run says of each timing."""
 
-AUTO_METHOD_EFFECT = "It begins with an all-reduce, and measures whether another way is faster"
-"""What it says in their place for ``method="auto"``."""
-
-OWN_WEIGHTS = "Each node has its own weights, unlike with method='allreduce'. Try method='auto'."
-"""What the first line adds for a script that has chosen no method."""
+CHOICE_EFFECTS = {
+    AUTO: "It begins with an all-reduce, and measures whether another way is faster",
+    "default": "It averages the gradients of all ranks, in fewer bits if that pays",
+    BASELINE: "It keeps the exact all-reduce with which it begins",
+}
+"""What it says in their place if the job chooses its method."""
 
 
 def one_node(ranks: int) -> str:
@@ -30,12 +31,12 @@ def one_node(ranks: int) -> str:
     if ranks == 1:
         launcher = either(horovod="horovodrun -np 4 python", attach="torchrun --nproc-per-node 4")
         return (
-            "this job has one rank, so there is nobody to gossip with. To try gossip on this "
+            "this job has one rank, so it has nobody to exchange with. To try four nodes on this "
             f"machine, run: GOSSIP_HVD_NODE_SIZE=1 {launcher} your_script.py"
         )
     return (
         f"all {ranks} ranks of this job form one node, so they average their gradients by "
-        "all-reduce, and there is nobody to gossip with. To try gossip, make each rank a node: put "
+        "all-reduce with any method. To try a job of several nodes, make each rank one: put "
         f"GOSSIP_HVD_NODE_SIZE=1 before your command, or call {name_of('hvd.init')}(node_size=1)."
     )
 
@@ -60,29 +61,26 @@ class Start(NamedTuple):
         method: its name.
         timing: the one in use.
         reason: why that is not ``"backward"``; empty if it is, or the user has chosen another.
-        chosen: whether the user has chosen a method.
-        loud: whether the line is a warning: the author of a script for Horovod does not expect
-            that nodes have different weights.
+        loud: whether the line is a warning, since an option has no effect.
         note: a sentence that follows.
     """
 
     method: str
     timing: str
     reason: str
-    chosen: bool
     loud: bool
     note: str = ""
 
     def announce(self, nodes: int) -> None:
         """Name method and timing on rank 0, for the job's first optimizer on several nodes."""
-        if nodes == 1 or (current_run() and self.chosen):  # ``run`` names the method itself.
+        if nodes == 1 or current_run():  # ``run`` names the method itself.
             return
-        how = AUTO_METHOD_EFFECT if self.method == AUTO else TIMING_EFFECTS[plain_name(self.timing)]
+        how = CHOICE_EFFECTS.get(self.method) or TIMING_EFFECTS[plain_name(self.timing)]
+        method = "" if self.method == "default" else f" with method {self.method!r}"
         sentences = (
-            f"training starts on {nodes} nodes with method {self.method!r}.",
+            f"training starts on {nodes} nodes{method}.",
             f"{how}, since {self.reason}." if self.reason else f"{how}.",
             self.note,
-            "" if self.chosen else OWN_WEIGHTS,
         )
         give = messages.warn if self.loud else messages.inform
         give("training starts", " ".join(filter(None, sentences)), where="rank_0", once=True)

@@ -55,6 +55,9 @@ RECIPES = {
 
 AUTO = "auto"
 
+BASELINE = "baseline"
+"""In place of a method: the all-reduce with which a job begins by default, and no other."""
+
 RECIPE_NAMES = (AUTO, *RECIPES)
 """All values of the option ``recipe``."""
 

@@ -12,6 +12,7 @@ from gossip_hvd.observe.consensus import TAGS, Estimate, WeightSamples
 from gossip_hvd.observe.other_models import OtherModels
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.recorder import Recorder
+from gossip_hvd.tuning.savings import Savings
 
 
 def period_of(engine: Engine) -> float | None:
@@ -38,7 +39,8 @@ class ObservedModel:
 
     Attributes:
         number: rounds posted so far.
-        facts: the method, its options and the segments; empty before the first round.
+        facts: the method, its options, the segments, and what the job has chosen; empty
+            before the first round.
         others: the steps of the job's other models that the next step of this one covers.
     """
 
@@ -49,6 +51,8 @@ class ObservedModel:
         self._ctx: RankContext | None = None
         self._samples: WeightSamples | None = None
         self._taken = self.number = 0
+        self._savings = Savings()
+        self._choice = self._savings.choice
         self.facts: dict[str, Any] = {}
         self.others = OtherModels()
 
@@ -59,6 +63,10 @@ class ObservedModel:
         # "auto" changes these two.
         timing = BACKWARD if engine.backward else engine.timing
         self.facts |= {"timing": timing, "wire_dtype": engine.ctx.wire_dtype}
+        self._savings = engine.tuner.savings
+        if self._savings.choice is not self._choice:
+            self._choice = self._savings.choice
+            self._note_choice()
         self.number = engine.number
         estimates: list[Estimate] = []
         if self._samples is not None:
@@ -74,7 +82,12 @@ class ObservedModel:
         estimates = [] if self._samples is None else self._samples.finish(patience)
         steps, rounds = self._account.read()
         self._account.close()
+        self._note_choice()
         return News(steps, rounds, estimates)
+
+    def _note_choice(self) -> None:
+        if choice := self._savings.choice:
+            self.facts |= {"exchange": choice.exchange, "savings": self._savings.sentences()}
 
     def _meet(self, engine: Engine) -> None:
         ctx = self._ctx = engine.ctx
@@ -85,7 +98,7 @@ class ObservedModel:
             self._samples = None
         if not (engine.alone or ctx.sharded):  # One rank's shards are no sample of the model.
             self._samples = WeightSamples(self._wire or _second(ctx.wire), ctx, self._tag)
-        self.facts = {
+        self.facts |= {
             "method": str(engine.method),
             "staleness": engine.staleness,
             "segments": {segment.name: segment.nbytes for segment in ctx.layout.segments},

@@ -171,6 +171,8 @@ class Observation:
         self.is_open = False
         for key, model in self._models.items():
             self._report(key, model.close(PATIENCE))
+            if "savings" in model.facts:
+                self._write("model", key=key, **model.facts)
         self._models.clear()
         self._write("threads", seconds=processor_seconds())
         self._write("end")

@@ -1,7 +1,7 @@
 """The table of choices: which arguments of ``DistributedOptimizer`` suit which situation.
 
-``plan``, ``bench`` and ``report`` advise from it. ``recipe="auto"`` chooses among its rows of the
-default gossip, and ``method="auto"`` also among its rows of all-reduce.
+``plan``, ``bench`` and ``report`` advise from it. ``recipe="auto"`` chooses among its rows of
+Crossover-SGD, and ``method="auto"`` also among its rows of all-reduce.
 
 The public ``costs.recommend`` returns the rows, so users' programs may read every attribute. Of two
 rows that reach the same loss about equally soon, the earlier is preferred. So fewer bits, which
@@ -29,8 +29,8 @@ ONE_SEGMENT = "one"
 
 EXACT = "none that was measured"
 GOSSIP = "a little, and more with many nodes or with Adam"
-ONE_PEER = "that of the default gossip, and a little more"
-DELAY = "that of the default gossip, and some more for the delay"
+ONE_PEER = "that of Crossover-SGD, and a little more"
+DELAY = "that of Crossover-SGD, and some more for the delay"
 """What rows cost in accuracy; ``docs/reference/results.md`` has the figures."""
 
 
@@ -70,12 +70,12 @@ class Choice:
 
     @property
     def is_among_auto(self) -> bool:
-        """Whether ``recipe="auto"`` chooses among such rows: those of the default method."""
+        """Whether ``recipe="auto"`` chooses among such rows: those of Crossover-SGD."""
         return self.method == Crossover()
 
     @property
     def text(self) -> str:
-        """What to type, as Python; the default is spelled out."""
+        """What to type, as Python."""
         arguments = self.arguments or {"method": self.method.name}
         return self.call or ", ".join(f"{name}={value!r}" for name, value in arguments.items())
 
@@ -118,7 +118,7 @@ CHOICES = (
     Choice(
         "default",
         "Backward hides the transfer",
-        {},
+        {"method": "crossover"},
         GOSSIP,
         FEW_NODES,
         speed="a node waits for its peers only",
@@ -136,7 +136,7 @@ CHOICES = (
         {"wire_dtype": "int8"},
         GOSSIP,
         FEW_NODES,
-        speed="a quarter of the default's bytes",
+        speed="a quarter of float32's bytes",
     ),
     Choice(
         "int4",
@@ -144,7 +144,7 @@ CHOICES = (
         {"wire_dtype": "int4"},
         GOSSIP,
         FEW_NODES,
-        speed="an eighth of the default's bytes",
+        speed="an eighth of float32's bytes",
     ),
     Choice(
         "accurate-4",

@@ -47,6 +47,22 @@ class EvidenceRecord:
     def __init__(self, known: Evidence = NOTHING_KNOWN) -> None:
         self.known = known
         self.against_gossip = self.against_bits = ""
+        self._imposed = Evidence()
+
+    @property
+    def found(self) -> Evidence:
+        """What a checkpoint stores: all but the limits of this job's options."""
+        known, imposed = self.known, self._imposed
+        return known._replace(
+            forbids_gossip=known.forbids_gossip and not imposed.forbids_gossip,
+            ruled_out=known.ruled_out - imposed.ruled_out,
+        )
+
+    def impose(self, ruled_out: frozenset[str], cause: str) -> None:
+        """Keep this job from gossip and from these all-reduces, but not one that resumes it."""
+        self._imposed = Evidence(forbids_gossip=True, ruled_out=self._imposed.ruled_out | ruled_out)
+        self.forbid_gossip(cause)
+        self.known = self.known._replace(ruled_out=self.known.ruled_out | ruled_out)
 
     def add(self, more: Evidence) -> None:
         """Add what other ranks, or an earlier job, have found."""

@@ -26,10 +26,16 @@ LAST_RESORT = (
 
 METHOD_AUTO, RECIPE_AUTO = "method='auto'", "recipe='auto'"
 
+THE_JOB = "the job"
+"""Stands in for the option that has asked for trials, if the program has typed none."""
+
+NO_METHOD = "all ranks keep equal weights unless the script passes method='auto'"
+"""Why a job does not gossip by default."""
+
 
 @dataclass(frozen=True)
 class MeasuredChoice:
-    """What a job with ``method="auto"`` or ``recipe="auto"`` has kept after its trials.
+    """What a job without a method, or with ``"auto"`` options, has kept after its trials.
 
     Attributes:
         exchange: what it does, such as ``"the 4-bit all-reduce"``.
@@ -105,7 +111,8 @@ def announcement(choice: MeasuredChoice, before: MeasuredChoice | None, typed: s
     line = f"{typed} uses {choice.exchange} from step {choice.since + 1} on{weights}. {step}."
     if not choice.arguments:
         return line
-    return f"{line} For a run without trials, pass {choice.arguments} in place of {typed}."
+    replaced = "" if typed == THE_JOB else f" in place of {typed}"
+    return f"{line} For a run without trials, pass {choice.arguments}{replaced}."
 
 
 def changed_without_trial(exchange: str, arguments: str, typed: str, number: int) -> str:

@@ -206,7 +206,8 @@ def _is_evidently_slow(state: PolicyState, estimates: Estimates) -> bool:
 def _awaits_sample(review: Review) -> bool:
     """Whether the first verdict on fewer bits is likely to come within a step or two."""
     evidence = review.evidence
-    return evidence.unproven == LOSSY and not evidence.ruled_out and review.number < TRIAL
+    is_open = evidence.unproven == LOSSY and not evidence.ruled_out
+    return review.job.chooses_method and is_open and review.number < TRIAL
 
 
 def _after_first_look(state: PolicyState) -> PolicyState:

@@ -86,7 +86,8 @@ def test_a_table_is_written_between_its_markers_only() -> None:
 
 @pytest.mark.parametrize("row", CHOICES, ids=lambda row: row.name)
 def test_what_a_row_says_to_type_is_what_is_predicted(row: Choice) -> None:
-    method, chosen = in_pytorch(**{k: v for k, v in row.arguments.items() if k != "segments"})
+    options = {k: v for k, v in row.arguments.items() if k != "segments"}
+    method, chosen = in_pytorch(**options, **({"method": "crossover"} if row.segments else {}))
     assert (method, chosen.wire_dtype) == (row.method, row.wire_dtype)
     assert not list(of_rounds(method, chosen, row.segments or "blocks", ["float32"]))
 

@@ -87,7 +87,7 @@ class Program(Model):
         self._record, self.skipped = engine.ctx.record, 0
         self.listeners, self.driver = StepListeners(), RoundDriver(self._record)
         self.callbacks, self.host = Callbacks(), HostReduction()
-        self._compresses = False
+        self._compression = "none"
         self.first_meeting, self.options = FirstMeeting(keeps=False), EngineOptions()
         terminator = SimpleNamespace(stepped=lambda: log.append("completed"))
         equal = {

@@ -26,6 +26,7 @@ SURFACE = {
         "after_step",
     ),
     *("before_update", "after_update", "step_failed", "replaced"),
+    *("count_empty_round", "count_step"),
     # Operations between steps.
     *("poll", "defer", "commit", "run_pending", "drain", "discard", "together", "average"),
     *("before_broadcast", "after_broadcast", "continue_at", "resume", "close", "finish_in_flight"),

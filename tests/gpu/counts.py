@@ -38,6 +38,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import gossip_hvd
+from benchmarks.gossiping import gossiping
 from gossip_hvd.buffer import device, layout
 from gossip_hvd.engine import progress, rounds
 from gossip_hvd.job import batching
@@ -181,7 +182,7 @@ def measure(shrink, node_size, times, option):
     if "recipe" not in how and shrink > 1:
         how = {**how, "chunk_bytes": (1 << 22) // shrink**2 // times}
     with a_card():
-        gossip = ddp.attach(model, optimizer, node_size=node_size or None, **how)
+        gossip = ddp.attach(model, optimizer, node_size=node_size or None, **gossiping(how))
     data = torch.Generator().manual_seed(ddp.rank())
     with ExitStack() as stack:
         for patch in patches(gossip._model.engine.ctx.siblings):

@@ -17,6 +17,7 @@ import numpy as np
 import torch
 
 import gossip_hvd.keras as hvd
+from benchmarks.gossiping import gossiping
 from gpu import strict_device
 from gpu.stand_in import LazyStream
 
@@ -68,7 +69,7 @@ def trained(device, options):
         ]
         optimizer = keras.optimizers.SGD(0.1, momentum=0.9)
         if options is not None:
-            optimizer = hvd.DistributedOptimizer(optimizer, **options)
+            optimizer = hvd.DistributedOptimizer(optimizer, **gossiping(options))
         for _ in range(STEPS):
             target = float(data.random())
             with counting() as waits:

@@ -24,7 +24,9 @@ def shared_card(table: Table) -> None:
             pretended.enter_context(mock.patch.object(cuda, "name_of", return_value="a stand-in"))
         model = torch.nn.Linear(2, 2, device=device)
         try:
-            hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1))
+            hvd.DistributedOptimizer(
+                torch.optim.SGD(model.parameters(), lr=0.1), method="crossover"
+            )
         except ConfigError as error:
             said = f"{error}"
     named = "ranks 0 and 1" in said and "NCCL" in said

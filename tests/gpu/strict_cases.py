@@ -11,6 +11,7 @@ import torch
 from torch import nn
 
 import gossip_hvd.torch as hvd
+from benchmarks.gossiping import gossiping
 from gpu import strict_device
 from gpu.stand_in import device_runs
 
@@ -42,7 +43,7 @@ def made(device, options, *, split=False):
         model[0].register_forward_hook(lambda _, __, result: result.to(device))
     plain = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     return model, hvd.DistributedOptimizer(
-        plain, model.named_parameters(), chunk_bytes=1 << 15, **options
+        plain, model.named_parameters(), chunk_bytes=1 << 15, **gossiping(options)
     )
 
 
@@ -105,7 +106,9 @@ def merged_and_restored(device, options):
         torch.manual_seed(0)
         model = Classifier().to(device)
         plain = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
-        return model, hvd.DistributedOptimizer(plain, model.named_parameters(), **options)
+        return model, hvd.DistributedOptimizer(
+            plain, model.named_parameters(), **gossiping(options)
+        )
 
     def train(steps):
         for _ in range(steps):

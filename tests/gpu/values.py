@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from benchmarks.gossiping import gossiping
 from gossip_hvd.job import ranks
 from gossip_hvd.torch import ddp
 from gpu.stand_in import a_card, offloading
@@ -45,7 +46,7 @@ class Attach:
         return None if tensor.is_cuda and not self._shared else self._gloo
 
     def distribute(self, model: nn.Module, optimizer: Any, options: Mapping[str, Any]) -> None:
-        ddp.attach(model, optimizer, **options)
+        ddp.attach(model, optimizer, **gossiping(options))
 
     def average(self, model: nn.Module, optimizer: Any) -> None:
         optimizer.gossip.average_parameters()
@@ -65,7 +66,7 @@ class Horovod:
         return model
 
     def distribute(self, model: nn.Module, optimizer: Any, options: Mapping[str, Any]) -> None:
-        self.hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
+        self.hvd.DistributedOptimizer(optimizer, model.named_parameters(), **gossiping(options))
 
     def average(self, model: nn.Module, optimizer: Any) -> None:
         self.hvd.average_parameters(model)

@@ -6,15 +6,17 @@ from contextlib import contextmanager
 from unittest import mock
 
 from gossip_hvd.engine.autotune.tuner import Tuner
+from gossip_hvd.tuning.findings import QUANTIZATION_ERROR
 
 
 @contextmanager
 def findings():
-    """Yield a dictionary that gets, on rank 0, the step of the first finding of each topic."""
+    """Yield a dict that gets, on rank 0, the step of the first finding of each topic of gossip."""
     take_finding, steps = Tuner.take_finding, {}
 
     def record(tuner, finding):
-        steps.setdefault(finding.topic, finding.step)
+        if finding.topic != QUANTIZATION_ERROR:
+            steps.setdefault(finding.topic, finding.step)
         return take_finding(tuner, finding)
 
     with mock.patch.object(Tuner, "take_finding", record):

@@ -27,6 +27,7 @@ from ranks import ADAPTERS, PATIENCE, Job
 from repeats import Case, half
 from which_keras import KERAS
 
+from gossip_hvd.adapter import options
 from gossip_hvd.adapter.sampling import windows
 from gossip_hvd.engine.flights import backward
 from gossip_hvd.job import batching, context, session
@@ -65,6 +66,10 @@ class Rank:
         """
         name = self.gather(uuid.uuid4().hex)[0]
         return f"file://{self._folder}/store-{name}"
+
+    def new_path(self) -> Path:
+        """A path that all ranks share, and that does not exist yet; all ranks must call this."""
+        return self._folder / self.gather(uuid.uuid4().hex)[0]
 
     def share(self, count: int) -> range:
         """The numbers below ``count`` that this rank checks, so that ranks share long checks."""
@@ -133,6 +138,7 @@ def limits_of(marks: Sequence[str]) -> ExitStack:
 
     The link is not measured, since a busy machine would make it look slow in some runs. For the
     same reason the clock of the checks of speed stands still, unless a check uses ``paced``.
+    A check that names no method is about Crossover-SGD, unless it has the mark ``default_method``.
     """
 
     def batch_bytes(world: Any, cluster: Any, _: Any) -> int:
@@ -142,6 +148,8 @@ def limits_of(marks: Sequence[str]) -> ExitStack:
     patches = ExitStack()
     patches.enter_context(mock.patch.object(context, "measure_batch_bytes", batch_bytes))
     patches.enter_context(mock.patch.object(windows, "time", SimpleNamespace(monotonic=lambda: 0)))
+    if "default_method" not in marks:
+        patches.enter_context(mock.patch.object(options, "_asks_for_gossip", return_value=True))
     if "large_model" in marks:
         patches.enter_context(mock.patch.object(backward, "MIN_PREDICTED", 0))
     return patches

@@ -11,6 +11,8 @@ import warnings
 from pathlib import Path
 from typing import Any
 
+from benchmarks.gossiping import gossiping
+
 if "TORCHELASTIC_RUN_ID" in os.environ:
     sys.modules.update(horovod=None, mpi4py=None)
 else:
@@ -100,7 +102,7 @@ def hugging_face() -> None:
         samples = [{"rows": row} for row in ROWS]
         trainer = transformers.Seq2SeqTrainer(Net(), args, None, samples, callbacks=[*callbacks])
         if name != "ddp":
-            attach(trainer, **options)
+            attach(trainer, **gossiping(options))
         if name == "evaluated":  # Then Accelerate may leave out the wrapper.
             trainer.evaluate(samples)
         trainer.train(resume)
@@ -175,8 +177,12 @@ def with_lightning() -> None:
         return trainer
 
     control = fitted("l-ddp")
-    whole = fitted("l-whole", lightning.GossipCallback())
-    resumed = fitted("l-again", lightning.GossipCallback(), resume=FOLDER / "l-whole/epoch=0.ckpt")
+    whole = fitted("l-whole", lightning.GossipCallback(method="crossover"))
+    resumed = fitted(
+        "l-again",
+        lightning.GossipCallback(method="crossover"),
+        resume=FOLDER / "l-whole/epoch=0.ckpt",
+    )
     for one in (whole, resumed):
         assert one.optimizers[0].gossip.round == 4
         torch.testing.assert_close(weights(one.model), weights(control.model))
@@ -194,9 +200,14 @@ def with_lightning() -> None:
         on_train_start=lambda _, net: net.register_buffer("mark", torch.tensor(dist.get_rank()))
     )
     for name, marks in (("own", [0, 1]), ("copied", [0, 0])):
-        assert of_all_ranks(fitted(name, mark, lightning.GossipCallback()).model.mark) == marks
+        assert (
+            of_all_ranks(
+                fitted(name, mark, lightning.GossipCallback(method="crossover")).model.mark
+            )
+            == marks
+        )
     control = fitted("m-ddp", manual=True)
-    two = fitted("m-gossip", lightning.GossipCallback(), manual=True)
+    two = fitted("m-gossip", lightning.GossipCallback(method="crossover"), manual=True)
     assert [optimizer.gossip.round for optimizer in two.optimizers] == [8, 8]
     torch.testing.assert_close(weights(two.model), weights(control.model))
 
@@ -206,7 +217,11 @@ def with_accelerate() -> None:
         accelerator, model = Accelerator(cpu=True, gradient_accumulation_steps=2), Net()
         (sgd,) = model.configure_optimizers()
         model, optimizer, loader = accelerator.prepare(model, sgd, DataLoader(ROWS, 4))
-        gossip = accelerate.attach(accelerator, model, optimizer) if attached else None
+        gossip = (
+            accelerate.attach(accelerator, model, optimizer, method="crossover")
+            if attached
+            else None
+        )
         if resume:
             accelerator.load_state(FOLDER / "state")
         for epoch in range(resume, 2):
@@ -265,12 +280,14 @@ def drift_correction_acts_everywhere() -> None:
 
     def by_attach(module: GivenGradients) -> None:
         both = DistributedDataParallel(module), module.configure_optimizers()
-        loop(*both, torch.Tensor.backward, ddp.attach(*both, **options))
+        loop(*both, torch.Tensor.backward, ddp.attach(*both, **gossiping(options)))
 
     def by_accelerate(module: GivenGradients) -> None:
         accelerator = Accelerator(cpu=True)
         both = accelerator.prepare(module, module.configure_optimizers())
-        loop(*both, accelerator.backward, accelerate.attach(accelerator, *both, **options))
+        loop(
+            *both, accelerator.backward, accelerate.attach(accelerator, *both, **gossiping(options))
+        )
 
     def by_trainer(module: GivenGradients) -> None:
         args = transformers.TrainingArguments(
@@ -286,7 +303,7 @@ def drift_correction_acts_everywhere() -> None:
             report_to="none",
         )
         samples = [{"labels": row} for row in ROWS]
-        attach(transformers.Trainer(module, args, None, samples), **options).train()
+        attach(transformers.Trainer(module, args, None, samples), **gossiping(options)).train()
 
     def by_lightning(module: GivenGradients) -> None:
         pl.Trainer(
@@ -294,7 +311,7 @@ def drift_correction_acts_everywhere() -> None:
             devices=2,
             strategy="ddp",
             max_steps=STEPS,
-            callbacks=[lightning.GossipCallback(**options)],
+            callbacks=[lightning.GossipCallback(**gossiping(options))],
             logger=False,
             enable_checkpointing=False,
             enable_progress_bar=False,
@@ -344,7 +361,9 @@ def evaluations_leave_the_sparse_recipe_alone() -> None:
             report_to="none",
         )
         samples, model = [{"labels": row} for row in rows], Linear()
-        attach(transformers.Trainer(model, args, None, samples, samples[:2]), **options).train()
+        attach(
+            transformers.Trainer(model, args, None, samples, samples[:2]), **gossiping(options)
+        ).train()
         return weights(model)
 
     def by_lightning(every: int) -> torch.Tensor:
@@ -355,7 +374,7 @@ def evaluations_leave_the_sparse_recipe_alone() -> None:
             strategy="ddp",
             max_epochs=1,
             val_check_interval=every,
-            callbacks=[lightning.GossipCallback(**options)],
+            callbacks=[lightning.GossipCallback(**gossiping(options))],
             logger=False,
             enable_checkpointing=False,
             **quiet,

@@ -25,6 +25,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import (
 )
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.gossiping import gossiping
 from gossip_hvd import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.ranks import node, node_size, nodes
@@ -136,12 +137,12 @@ def bits() -> object:
     for options in RUNS:
         if "TORCHELASTIC_RUN_ID" in os.environ:
             model, optimizer = made()
-            ddp.attach(model, optimizer, **options)
+            ddp.attach(model, optimizer, **gossiping(options))
         else:
             from gossip_hvd.torch import DistributedOptimizer
 
             model, optimizer = made(lambda net: net)
-            DistributedOptimizer(optimizer, model.named_parameters(), **options)
+            DistributedOptimizer(optimizer, model.named_parameters(), **gossiping(options))
         train(model, optimizer)
         optimizer.gossip.drain()
         found.append(of_ranks(model.parameters()))
@@ -314,7 +315,7 @@ def sharded() -> None:
 @check
 def broadcast_of_what_differs() -> None:
     model, optimizer = made()
-    gossip, world = ddp.attach(model, optimizer), session.current().world
+    gossip, world = ddp.attach(model, optimizer, method="crossover"), session.current().world
     with torch.no_grad():
         model.module.first.bias.fill_(dist.get_rank())
     with mock.patch.object(world, "broadcast", wraps=world.broadcast) as send:
@@ -342,7 +343,7 @@ def checkpoints_of_several_optimizers() -> None:
         model, _ = made()
         parts = model.module.named_children()
         every = {name: torch.optim.Adam(part.parameters()) for name, part in parts}
-        gossip, *_ = (ddp.attach(model, one) for one in every.values())
+        gossip, *_ = (ddp.attach(model, one, method="crossover") for one in every.values())
         if resumes:
             gossip.restore(FOLDER / "all", optimizer=every)
         for step in range(resumes, 3):
@@ -363,12 +364,12 @@ def checkpoints_of_several_optimizers() -> None:
 def mistakes() -> None:
     model, optimizer = made()
     with refused("timing"):
-        ddp.attach(model, optimizer, timing="never")
+        ddp.attach(model, optimizer, timing="never", method="crossover")
     train(model, optimizer)  # It is still a plain DDP.
     assert len(set(of_ranks(model.parameters()))) == 1
     model, _ = made()
     optimizer = torch.optim.SGD(model.module.first.parameters(), 0.1)
-    ddp.attach(model, optimizer)
+    ddp.attach(model, optimizer, method="crossover")
     with warned("no attached optimizer has 'norm.weight'"):
         train(model, optimizer)
     model.load_state_dict(copy.deepcopy(model.state_dict()))  # This is no training.
@@ -376,7 +377,7 @@ def mistakes() -> None:
     with refused("optimizer that is not attached"):
         train(model, torch.optim.SGD(model.module.middle.parameters(), 0.1), range(2))
     model, optimizer = made()
-    gossip = ddp.attach(model, optimizer)
+    gossip = ddp.attach(model, optimizer, method="crossover")
     train(model, optimizer)
     gossip.average_parameters()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -385,7 +386,7 @@ def mistakes() -> None:
     model, optimizer = made()
     model.module.unused = torch.nn.SyncBatchNorm(1, affine=False)  # DDP takes it on GPUs only.
     with warned("SyncBatchNorm waits for other nodes"):
-        ddp.attach(model, optimizer)
+        ddp.attach(model, optimizer, method="crossover")
     with refused("communication hook"):
         model.register_comm_hook(None, lambda state, bucket: None)
     with refused("join"), model.join():
@@ -407,12 +408,12 @@ def advice() -> None:
             optimizer.zero_grad()
 
     ours = made()
-    ddp.attach(*ours)
+    ddp.attach(*ours, method="crossover")
     with warned("but its last within model.no_sync()"):
         accumulate(*ours)
     theirs, ours = made(), made()
     with refused("whole number"):
-        ddp.attach(*ours, backward_passes_per_step=0)
+        ddp.attach(*ours, backward_passes_per_step=0, method="crossover")
     gossip = ddp.attach(*ours, method="allreduce", backward_passes_per_step=2)
     for run in (theirs, ours):
         accumulate(*run)
@@ -432,7 +433,7 @@ def advice() -> None:
 def skipping_run(options: dict[str, Any], skip: str, skipped: int = 2) -> list[str]:
     """Node 0 skips a step, and all ranks all-reduce their loss; returns the weights' digests."""
     model, optimizer = made()
-    gossip = ddp.attach(model, optimizer, **options)
+    gossip = ddp.attach(model, optimizer, **gossiping(options))
     scaler = torch.amp.GradScaler("cpu") if skip == "scaler" else None
     for step in range(skipped + 2):
         optimizer.zero_grad()
@@ -480,7 +481,7 @@ def skipped_step_of_a_trial() -> None:
 def late_step() -> None:
     """If a step does follow a round that ran in the background, a node's ranks stay equal."""
     model, optimizer = made()
-    gossip = ddp.attach(model, optimizer, timing="blocking")
+    gossip = ddp.attach(model, optimizer, timing="blocking", method="crossover")
     model(batch(0)).square().mean().backward()
     with warned("the step counts as skipped"):
         for action in (optimizer.step, dist.barrier)[:: 1 if node() else -1]:
@@ -498,7 +499,7 @@ def clipped_short_steps_are_ddp() -> None:
     def accumulate(limit: float | None, **options: Any) -> Any:
         model, optimizer = made()
         if options:
-            ddp.attach(model, optimizer, backward_passes_per_step=3, **options)
+            ddp.attach(model, optimizer, backward_passes_per_step=3, **gossiping(options))
         for number in range(15):
             model(batch(number)).square().mean().backward()
             if number % 5 in (2, 4):
@@ -523,7 +524,7 @@ def clipped_short_steps_are_ddp() -> None:
 def observed() -> None:
     ddp.observe(FOLDER / "observed")
     model, optimizer = made()
-    ddp.attach(model, optimizer)
+    ddp.attach(model, optimizer, method="crossover")
     train(model, optimizer)
     dist.barrier()
     assert any((FOLDER / "observed").iterdir())

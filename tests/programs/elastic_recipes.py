@@ -10,13 +10,16 @@ import quick_torch  # noqa: F401
 import torch
 
 import gossip_hvd.torch as hvd
+from benchmarks.gossiping import gossiping
 
 hvd.init()
 doomed = hvd.node() == 0
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(64, 96), torch.nn.Tanh(), torch.nn.Linear(96, 64))
 plain = torch.optim.Adam(model.parameters(), 1e-2, amsgrad=True)
-optimizer = hvd.DistributedOptimizer(plain, model.named_parameters(), **json.loads(sys.argv[1]))
+optimizer = hvd.DistributedOptimizer(
+    plain, model.named_parameters(), **gossiping(json.loads(sys.argv[1]))
+)
 torch.manual_seed(1 + hvd.rank())
 losses = []
 for step in range(40):

@@ -31,7 +31,7 @@ def check(timing, unused=False, passes=1, call=lambda model: model, **options):
     model = DistributedDataParallel(net, find_unused_parameters=unused, **options)
     optimizer = torch.optim.SGD([*net.parameters(), outside], 0.01)
     reducer = model.reducer
-    ddp.attach(model, optimizer, timing=timing)
+    ddp.attach(model, optimizer, timing=timing, method="crossover")
     assert (model.reducer is reducer) == (timing != "backward")
     layers = ["first", "rare", "never"][: 1 + (not dist.get_rank()) if unused else 3]
     torch.manual_seed(ddp.rank())

@@ -10,6 +10,7 @@ import quick_torch  # noqa: F401
 import torch
 
 import gossip_hvd.torch as hvd
+from benchmarks.gossiping import gossiping
 from gossip_hvd.engine.rounds import RoundRunner
 
 start, means = RoundRunner._start, []
@@ -27,7 +28,9 @@ doomed = nodes and hvd.node() == 0
 torch.manual_seed(0)
 model = torch.nn.Sequential(torch.nn.Linear(64, 256), torch.nn.Tanh(), torch.nn.Linear(256, 64))
 plain = torch.optim.Adam(model.parameters(), 3e-3)
-optimizer = hvd.DistributedOptimizer(plain, model.named_parameters(), **json.loads(sys.argv[1]))
+optimizer = hvd.DistributedOptimizer(
+    plain, model.named_parameters(), **gossiping(json.loads(sys.argv[1]))
+)
 state = hvd.elastic.TorchState(model, optimizer, step=0, nodes=nodes, whole=0)
 torch.manual_seed(1 + hvd.rank() + 9 * (not nodes))
 

@@ -22,7 +22,7 @@ def network(optimizer):
 
 
 def distributed():
-    return network(hvd.DistributedOptimizer(keras.optimizers.SGD(0.05)))
+    return network(hvd.DistributedOptimizer(keras.optimizers.SGD(0.05), method="crossover"))
 
 
 def fit(model, *callbacks, **more):

@@ -25,7 +25,7 @@ model = keras.Sequential(
     [keras.Input((4,)), layers.Dense(40), layers.BatchNormalization(), layers.Dense(2)]
 )
 adam = keras.optimizers.Adam(0.01)
-model.compile(hvd.DistributedOptimizer(adam, timing=sys.argv[1]), "mse")
+model.compile(hvd.DistributedOptimizer(adam, timing=sys.argv[1], method="crossover"), "mse")
 # since: the epoch in which the node has joined again. sizes: each new number of nodes.
 state = hvd.elastic.KerasState(model, epoch=0, since=None, sizes=[])
 state.register_reset_callbacks([lambda: state.sizes.append(hvd.nodes())])

@@ -6,6 +6,7 @@ import time
 import torch
 from forked_machines import die, main, require, run_job, say
 
+from benchmarks.gossiping import gossiping
 from gossip_hvd.adapter import furthest
 from gossip_hvd.buffer import pieces
 from gossip_hvd.elastic import state_sender
@@ -26,7 +27,7 @@ def train(machine, **options):
     torch.manual_seed(machine)
     model = torch.nn.Sequential(base, *(torch.nn.Linear(512, 512, bias=False) for _ in range(2)))
     optimizer = torch.optim.Adam(model[1:].parameters())
-    gossip = ddp.attach(model, optimizer, **options)
+    gossip = ddp.attach(model, optimizer, **gossiping(options))
     steps = gossip.steps(10_000, start=int(machine == 1))
     for step in steps:
         optimizer.zero_grad()

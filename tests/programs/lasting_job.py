@@ -12,6 +12,7 @@ import quick_torch  # noqa: F401
 import torch
 
 import gossip_hvd.torch as hvd
+from benchmarks.gossiping import gossiping
 
 STEPS = 12
 LAST = {0: 4, 2: 8}
@@ -26,7 +27,7 @@ model = torch.nn.Linear(4, 2)
 hvd.broadcast_parameters(model.state_dict(), root_rank=0)
 sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
 options = {"method": "crossover", "timing": sys.argv[1]}
-optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), **options)
+optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), **gossiping(options))
 for step in range(STEPS):
     if step == last:
         os.kill(os.getpid(), signal.SIGKILL)

@@ -9,6 +9,8 @@ import os
 import sys
 import time
 
+from benchmarks.gossiping import gossiping
+
 sys.modules.update(horovod=None, mpi4py=None)
 
 import torch  # noqa: E402
@@ -41,7 +43,7 @@ if "RANK" in os.environ:
     model = torch.nn.parallel.DistributedDataParallel(net)
 optimizer = torch.optim.AdamW(model.parameters(), 1e-2)
 schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step / 100))
-gossip = ddp.attach(model, optimizer, **options)
+gossip = ddp.attach(model, optimizer, **gossiping(options))
 found = gossip.restore("saved")
 steps = gossip.steps(
     10**6 if until_return else stop, found.extra if found else 0, schedule=schedule

@@ -8,6 +8,7 @@ from accelerate.tracking import GeneralTracker
 from one_job_torch import DATA, Net, optimizer_and_schedule
 from torch.utils.data import DataLoader
 
+from benchmarks.gossiping import gossiping
 from gossip_hvd.torch.accelerate import MachineSampler, attach, endless, prepare_divided
 
 
@@ -24,7 +25,7 @@ if job.OPTIONS.get("divided"):
 else:
     loader = DataLoader(DATA, job.BATCH, sampler=MachineSampler(DATA))
 model, optimizer, schedule, loader = accelerator.prepare(net, *optimizer_and_schedule(net), loader)
-gossip = attach(accelerator, model, optimizer, **job.OPTIONS["gossip"])
+gossip = attach(accelerator, model, optimizer, **gossiping(job.OPTIONS["gossip"]))
 accelerator.init_trackers("test")
 if start := max((int(one.name) for one in Path("saved").glob("*")), default=0):
     accelerator.load_state(f"saved/{start}")

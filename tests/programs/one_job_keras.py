@@ -11,6 +11,7 @@ import tensorflow as tf
 from which_keras import KERAS
 
 import gossip_hvd.keras as hvd
+from benchmarks.gossiping import gossiping
 
 keras = __import__(KERAS)
 hvd.init()
@@ -30,7 +31,7 @@ keras.utils.set_random_seed(job.OPTIONS["seed"])
 model = Net([keras.Input((8,)), keras.layers.Dense(16), keras.layers.Dense(1)])
 schedule = keras.optimizers.schedules.InverseTimeDecay(0.02, 10, 1)
 adam = keras.optimizers.Adam(schedule)
-model.compile(hvd.DistributedOptimizer(adam, **job.OPTIONS["gossip"]), "mse")
+model.compile(hvd.DistributedOptimizer(adam, **gossiping(job.OPTIONS["gossip"])), "mse")
 checkpoint = hvd.callbacks.GossipCheckpoint("saved", every=10**6)
 
 

@@ -13,6 +13,7 @@ import torch
 from one_job_torch import DATA, Net, optimizer_and_schedule
 from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler
 
+from benchmarks.gossiping import gossiping
 from gossip_hvd.torch import ddp
 
 MORE = {
@@ -167,10 +168,11 @@ if MORE["scores"]:
     callbacks += [best, pl.callbacks.EarlyStopping("score", patience=2)]
     arguments |= {"limit_val_batches": 1.0, "val_check_interval": 4}
 if MORE["way"] == "strategy":
-    arguments["strategy"] = gossip.GossipStrategy(**options)
+    arguments["strategy"] = gossip.GossipStrategy(**gossiping(options))
 else:
     callbacks.insert(
-        len(callbacks) * (MORE["way"] == "last callback"), gossip.GossipCallback(**options)
+        len(callbacks) * (MORE["way"] == "last callback"),
+        gossip.GossipCallback(**gossiping(options)),
     )
 if MORE.get("averages"):
     callbacks.append(pl.callbacks.StochasticWeightAveraging(0.01, swa_epoch_start=1))

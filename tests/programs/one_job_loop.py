@@ -7,6 +7,7 @@ import torch
 from one_job_torch import DATA, Net, optimizer_and_schedule
 from torch.utils.data import DataLoader
 
+from benchmarks.gossiping import gossiping
 from gossip_hvd.torch import ddp
 
 net, file = Net(), Path("saved", "state.pt")
@@ -16,7 +17,7 @@ saved = torch.load(file) if file.exists() else {"step": 0}
 for name in saved.keys() & parts.keys():
     parts[name].load_state_dict(saved[name])
 
-gossip = ddp.attach(net, optimizer, **job.OPTIONS["gossip"])
+gossip = ddp.attach(net, optimizer, **gossiping(job.OPTIONS["gossip"]))
 steps = gossip.steps(job.STEPS, saved["step"], schedule=schedule)
 sampler = ddp.endless(ddp.DistributedSampler(DATA), skip=steps.start * job.BATCH)
 net.begins()

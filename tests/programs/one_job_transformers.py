@@ -6,6 +6,7 @@ import one_job as job
 import transformers
 from one_job_torch import DATA, Net, optimizer_and_schedule
 
+from benchmarks.gossiping import gossiping
 from gossip_hvd.torch.transformers import attach
 
 
@@ -71,7 +72,9 @@ args = transformers.TrainingArguments(
 )
 data = DATA[slice(*job.OPTIONS.get("rows", [None]))]
 given = {"train_dataset": data, "eval_dataset": DATA[:2], "optimizers": optimizers}
-trainer = attach(Trainer(net, args, callbacks=callbacks, **given), **job.OPTIONS["gossip"])
+trainer = attach(
+    Trainer(net, args, callbacks=callbacks, **given), **gossiping(job.OPTIONS["gossip"])
+)
 trainer.train(job.OPTIONS.get("resume", any(Path("saved").glob("checkpoint-*"))))
 job.say("best", checkpoint=trainer.state.best_model_checkpoint, head=net.head.weight.sum().item())
 net.ends()

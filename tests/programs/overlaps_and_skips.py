@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader, Subset, SubsetRandomSampler, default_co
 
 import gossip_hvd.torch.trainers.automatic.hugging_face
 import gossip_hvd.torch.trainers.automatic.lightning  # noqa: F401 - once for all machines
+from benchmarks.gossiping import gossiping
 from gossip_hvd.torch.lightning import GossipCallback
 from gossip_hvd.torch.transformers import attach
 
@@ -72,7 +73,7 @@ def train(data, options=None, kind=transformers.Trainer):
     args = transformers.TrainingArguments(use_cpu=True, disable_tqdm=True, report_to=[], **how)
     trainer = kind(Net(), args, train_dataset=data)
     if options:
-        attach(trainer, **options)
+        attach(trainer, **gossiping(options))
     trainer.train()
 
 
@@ -80,7 +81,7 @@ def fit(loader, options=None, kind=Module, **given):
     module = kind()
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     quiet |= {"accelerator": "cpu", "enable_checkpointing": False, "max_epochs": 1}
-    callbacks = [GossipCallback(**options)] if options else []
+    callbacks = [GossipCallback(**gossiping(options))] if options else []
     pl.Trainer(callbacks=callbacks, **quiet | given).fit(module, loader)
     say_weights(module)
 

@@ -33,7 +33,7 @@ def main():
         assert not hvd.is_main_process()
     model = torch.nn.Linear(4, 2)
     sgd = torch.optim.SGD(model.parameters(), settings["rate"])
-    optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters())
+    optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), method="crossover")
     hvd.broadcast_parameters(model.state_dict(), root_rank=0)
     hvd.allgather(hvd.allreduce(hvd.broadcast(torch.zeros(1), root_rank=0)))
     torch.nn.init.constant_(model.bias, resumed)

@@ -14,6 +14,7 @@ import torch
 import torch._prims.rng_prims  # torch.Generator needs it.
 
 import gossip_hvd.torch as hvd
+from benchmarks.gossiping import gossiping
 
 STEPS = 4000
 """A limit: the job ends five steps after the node has joined again."""
@@ -29,7 +30,7 @@ model = torch.nn.Sequential(torch.nn.Linear(4, 40), torch.nn.Linear(40, 40), tor
 adam = torch.optim.Adam(model.parameters(), lr=0.01)
 schedule = torch.optim.lr_scheduler.ExponentialLR(adam, 0.99)
 options = {"recipe" if sys.argv[1] == "accurate" else "timing": sys.argv[1]}
-optimizer = hvd.DistributedOptimizer(adam, model.named_parameters(), **options)
+optimizer = hvd.DistributedOptimizer(adam, model.named_parameters(), **gossiping(options))
 sampler = hvd.elastic.ElasticSampler(range(100_000))
 # since: the step at which the node has joined again. sizes: each new number of nodes.
 state = hvd.elastic.TorchState(

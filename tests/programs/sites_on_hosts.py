@@ -46,7 +46,7 @@ def with_torch():
     measure("broadcast", lambda: hvd.broadcast_parameters(model.state_dict(), hvd.size() - 1))
     measure("allreduce", lambda: hvd.allreduce(model.weight.detach()))
     optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
-    optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters())
+    optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), method="crossover")
 
     def step():
         optimizer.zero_grad()

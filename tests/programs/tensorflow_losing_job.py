@@ -25,7 +25,7 @@ hvd.broadcast_variables([weight], root_rank=0)
 def step(x: tf.Tensor) -> tuple[tf.Tensor, ...]:
     with tf.GradientTape() as tape:
         loss = tf.reduce_mean(tf.square(x @ weight))
-    tape = hvd.DistributedGradientTape(tape)
+    tape = hvd.DistributedGradientTape(tape, method="crossover")
     weight.assign_sub(0.1 * tape.gradient(loss, weight))
     total = hvd.allreduce(tf.ones([]), op=hvd.Sum)
     rows = tf.IndexedSlices(tf.ones([1, 2]), tf.constant([0]), tf.constant([3, 2]))

@@ -15,6 +15,7 @@ from forked_machines import die, die_inside, main, require, run_job, say
 from launch import SLOWER
 from repeats import SOAK, soak_only
 
+from benchmarks.gossiping import gossiping
 from gossip_hvd.failures.exits import STALLED
 from gossip_hvd.job import session, stopping
 from gossip_hvd.job.agreement import gather_values
@@ -33,7 +34,7 @@ def network():
 def attached(**options):
     model = network()
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-    gossip = ddp.attach(model, optimizer, **options)
+    gossip = ddp.attach(model, optimizer, **gossiping(options))
     torch.manual_seed(ddp.rank())
     return model, optimizer, gossip
 
@@ -71,7 +72,7 @@ def killed_inside_means(seed):
         model, value = torch.nn.Sequential(norm, linear), 2.0**number
         model.register_buffer("codebook", torch.zeros(2))
         optimizer = torch.optim.SGD(linear.parameters(), 0.1)
-        gossip = ddp.attach(model, optimizer)
+        gossip = ddp.attach(model, optimizer, method="crossover")
 
         def prepare():
             for tensor in (linear.weight, norm.bias, norm.running_mean, model.codebook):
@@ -132,7 +133,7 @@ def case_a_machine_dies_just_before_the_statistics_are_summed():
     def machine(number):
         model = torch.nn.BatchNorm1d(2)
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        gossip = ddp.attach(model, optimizer)
+        gossip = ddp.attach(model, optimizer, method="crossover")
         model.running_mean.fill_(5.0 + number)
         if number:
             averaging._average = lambda *_: die()
@@ -149,7 +150,7 @@ def case_rank_0_dies_just_before_its_buffers_are_copied():
         model = torch.nn.Linear(2, 2)
         model.register_buffer("codebook", torch.zeros(2))
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        gossip = ddp.attach(model, optimizer)
+        gossip = ddp.attach(model, optimizer, method="crossover")
         model.codebook.fill_(number)
         if not number:
             buffers._copy_from_rank_0 = lambda _: die()
@@ -169,7 +170,7 @@ def case_two_optimizers_survive_a_loss():
             model = network()
             first = torch.optim.SGD(model[0].parameters(), lr=0.1, momentum=0.5)
             second = torch.optim.AdamW(model[2].parameters(), lr=0.02)
-            gossips = [ddp.attach(model, one, **options) for one in (first, second)]
+            gossips = [ddp.attach(model, one, **gossiping(options)) for one in (first, second)]
             torch.manual_seed(number)
             if number == 0:  # It dies between the steps of the two.
                 second.register_step_pre_hook(lambda *_: die() if len(losses) == 9 else None)
@@ -193,7 +194,7 @@ def case_a_machine_returns_to_two_optimizers_and_stops_with_the_others():
             model = network()
             first = torch.optim.SGD(model[0].parameters(), lr=0.1, momentum=0.5)
             second = torch.optim.AdamW(model[2].parameters(), lr=0.02)
-            gossips = [ddp.attach(model, one, **options) for one in (first, second)]
+            gossips = [ddp.attach(model, one, **gossiping(options)) for one in (first, second)]
             torch.manual_seed(number)
             for i in (steps := gossips[0].steps(10**6)):
                 if (number, i) == (1, 5):
@@ -222,7 +223,7 @@ def case_unfreezing_survives_losses_before_and_after():
             model = network()
             model[0].requires_grad_(False)
             optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-            gossip = ddp.attach(model, optimizer, **options)
+            gossip = ddp.attach(model, optimizer, **gossiping(options))
             torch.manual_seed(number)
             for i in range(30):
                 if i == 10:

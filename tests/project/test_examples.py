@@ -64,7 +64,7 @@ def test_an_example_trains_and_prints_its_results(
         assert f"seed {seed}, epoch  1 of 1" in output
     assert len({line[merged] for line in result["runs"]}) == len(seeds)
     assert f"method crossover, timing atc, ranks {ranks}, nodes {ranks}, epochs 1" in output
-    assert output.count("nobody to gossip with") == (ranks == 1)
+    assert output.count("nobody to exchange with") == (ranks == 1)
 
 
 @pytest.mark.release

@@ -20,7 +20,7 @@ EXAMPLES = ROOT / "examples"
 
 
 @pytest.mark.extended
-def test_the_demo_trains_both_ways_on_its_link(monkeypatch, tmp_path) -> None:
+def test_the_demo_trains_in_three_ways_on_its_link(monkeypatch, tmp_path) -> None:
     monkeypatch.syspath_prepend(EXAMPLES)
     monkeypatch.setattr(sys, "argv", ["demo.py"])
     for name, value in (LEAN | with_packages("pandas", "scipy", "sklearn")).items():
@@ -34,16 +34,20 @@ def test_the_demo_trains_both_ways_on_its_link(monkeypatch, tmp_path) -> None:
 
     shown = console.export_text()
     in_bars = re.findall(r"1/1 epochs, ([\d.]+) s of training", shown)
-    exact, advice = found.values()
-    seconds = [exact["seconds"], advice["seconds"]]  # These are means, and a bar has rank 0's.
+    exact, advice, gossip = found.values()
+    seconds = [run["seconds"] for run in found.values()]  # These are means, and a bar has rank 0's.
     assert [float(one) for one in in_bars] == pytest.approx(seconds, rel=0.2, abs=0.5)
     assert exact["bytes_per_node"] / exact["rounds"] == pytest.approx(2 * 78_000, rel=0.05)
-    for run in (exact, advice):
+    for run in found.values():
         assert run["merged_accuracy"] > 0.5
         assert run["seconds"] > 0.9 * run["bytes_per_node"] * 8 / (demo.MEGABITS * 1e6)
     exact |= {"seconds": 9, "merged_accuracy": 0.99}
     advice |= {"seconds": 3, "merged_accuracy": 0.96}
-    assert "3.0 times as fast as with all-reduce in fp16, and read 96.0%" in demo.summary(found)
+    gossip |= {"seconds": 2, "merged_accuracy": 0.99}
+    assert (
+        "3.0 times as fast as with all-reduce in fp16, and with Crossover-SGD 4.5"
+        in demo.summary(found)
+    )
     assert len(demo.judge(found)) == 2
     monkeypatch.setattr(demo, "PLOT", tmp_path / "demo.png")
     demo.draw(found)

@@ -59,10 +59,9 @@ def follow(tmp_path, monkeypatch):
     return follow
 
 
-def test_the_first_run_gossips_and_learns(follow):
+def test_the_first_run_learns(follow):
     printed = follow("first-run.md", launcher="horovodrun")
     assert len(first_block("first-run.md", "python").splitlines()) <= 30
-    assert min(numbers_after("distance", printed)) > 0
     assert numbers_after("accuracy", printed)[-1] > 90
 
 
@@ -83,7 +82,7 @@ def test_a_framework_learns_and_saves_the_merged_model(follow, tmp_path, page, h
 
 
 @pytest.mark.extended
-def test_one_option_sends_fewer_bits_on_a_slow_link(follow):
+def test_the_default_sends_fewer_bits_on_a_slow_link(follow):
     first, *_, last = numbers_after("loss", follow("fast.md"))
     assert last < first / 3
 

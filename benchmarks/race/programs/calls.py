@@ -30,7 +30,7 @@ RANK, SIZE = (
     int(os.environ.get(f"OMPI_COMM_WORLD_{name}") or os.environ[f"PMI_{name}"])
     for name in ("RANK", "SIZE")
 )
-OPTIONS = {"method": "auto"} if given.library == "gossip_hvd" else {}
+OPTIONS = {"method": None} if given.library == "gossip_hvd" else {}
 
 
 def rows_of_pytorch() -> Iterable[Row]:

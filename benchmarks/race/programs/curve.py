@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from benchmarks.gossiping import gossiping
 from benchmarks.race.contenders import TUNED
 from benchmarks.race.ddp_hooks import data_parallel
 from benchmarks.race.model import Rank, SleepingModel
@@ -144,6 +145,8 @@ def wrapped(model: torch.nn.Module, run: dict[str, Any]) -> tuple[Any, Any]:
         return model, optimizer
     if options.get("recipe") == "decentralized":
         options = decentralized()
+    if library != "horovod":
+        options = gossiping(options)
     if library == "attach":
         ddp.attach(model := data_parallel(model), optimizer, **options)
         return model, optimizer

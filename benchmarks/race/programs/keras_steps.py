@@ -46,7 +46,7 @@ def compiled(width: int, sleep: float, clipnorm: float | None) -> Any:
         model = HorovodModel(*narrow_resnet_50(width, sleep))
     else:
         model = keras.Model(*narrow_resnet_50(width, sleep))
-        optimizer = hvd.DistributedOptimizer(optimizer)
+        optimizer = hvd.DistributedOptimizer(optimizer, method="crossover")
     model.compile(optimizer, keras.losses.SparseCategoricalCrossentropy(from_logits=True))
     optimizer.build(model.trainable_weights)  # Otherwise the step is traced twice.
     return model

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.gossiping import gossiping
 from benchmarks.race.model import Rank
 from benchmarks.race.thin_models import ThinBert, ThinResNet
 from benchmarks.race.turns import await_turn
@@ -62,6 +63,8 @@ def step_of(kind: str, width: int, options: dict[str, Any]) -> Callable[[], None
     model = ThinResNet(width) if kind == "resnet" else ThinBert(width)
     network: torch.nn.Module = model
     optimizer: Any = model.optimizer()
+    if library in ("gossip", "attach"):
+        options = gossiping(options)
     if uses_horovod:
         optimizer = hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
     elif library != "alone":

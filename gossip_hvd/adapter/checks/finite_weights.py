@@ -1,9 +1,12 @@
-"""Ends a job of ``method="auto"`` whose weights are not finite, also while it all-reduces.
+"""Ends a job that chooses its method if its weights are not finite, also while it all-reduces.
 
-Gossip looks at every weight that it mixes. An all-reduce sends none, so they are sampled.
+Gossip looks at every weight that it mixes. An all-reduce sends none, so they are sampled. A tensor
+that is infinite from the start, such as a mask before a softmax, may stay so.
 """
 
 from __future__ import annotations
+
+from itertools import compress
 
 import numpy as np
 
@@ -24,16 +27,24 @@ class FiniteWeights(Check):
     topic, reads = "finite weights", Values.WEIGHTS
 
     def start(self) -> bool:  # noqa: D102
+        self._infinite: set[str] | None = None  # at the first look
         model = self.sampler.model()
         return self.sampler.chooses_method and bool(model and model.options.nan_policy == "raise")
 
     def is_due(self) -> bool:  # noqa: D102
-        return self.sampler.all_reduces and self.sampler.rounds % PERIOD == PERIOD - 1
+        is_turn = self._infinite is None or self.sampler.rounds % PERIOD == PERIOD - 1
+        return self.sampler.all_reduces and is_turn
 
     def on_weights(self, sample: Sample) -> None:  # noqa: D102
-        bad = np.flatnonzero(~np.isfinite(sample.values).all(axis=1))
-        if bad.size and (model := self.sampler.model()):
-            model.listeners.add(_Refusal(sample.names[bad[0]]))
+        infinite = {*compress(sample.names, np.isinf(sample.values).any(axis=1))}
+        if self._infinite is None:
+            self._infinite = infinite
+            if (model := self.sampler.model()) and infinite:
+                model.factory.evidence.forbid_gossip(f"{min(infinite)!r} has infinite values")
+            return
+        bad = {*compress(sample.names, np.isnan(sample.values).any(axis=1))}
+        if (bad := bad | infinite - self._infinite) and (model := self.sampler.model()):
+            model.listeners.add(_Refusal(min(bad)))
 
 
 class _Refusal(StepListener):

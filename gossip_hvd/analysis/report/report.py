@@ -85,8 +85,9 @@ class Report:
 
     @property
     def method(self) -> str:
-        """Of the first model."""
-        return next((str(facts["method"]) for facts in self.run.models.values()), "none")
+        """Of the first model; if the job has chosen it, in that job's words."""
+        facts = next(iter(self.run.models.values()), {})
+        return str(facts.get("exchange", facts.get("method", "none")))
 
     @property
     def timing(self) -> str:
@@ -123,6 +124,7 @@ class Report:
         if not self.times:
             yield "No whole training step was observed.", False
             return
+        yield from self._savings()
         yield from self._largest_costs()
         yield from self._busiest_uplink()
         fastest = {f"{one.rank} on {one.host}": one.score for one in self.times}
@@ -146,6 +148,12 @@ class Report:
             yield f"There are no files of ranks {ranks}: copy them into the run's folder.", True
         if not all(its.ended for rank, its in self.run.ranks.items() if rank not in self.run.lost):
             yield "The job has not ended by hvd.shutdown(), so the last steps may be missing.", True
+
+    def _savings(self) -> Iterator[tuple[str, bool]]:
+        """What the job has chosen by itself, as its last line has said."""
+        for facts in self.run.models.values():
+            if text := str(facts.get("savings", "")):
+                yield text[0].upper() + text[1:], False
 
     def _largest_costs(self) -> Iterator[tuple[str, bool]]:
         """The largest part of a step, with what to try; after computing, also the next one."""

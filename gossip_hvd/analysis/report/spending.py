@@ -88,7 +88,7 @@ def suggestion(part: str, slow_rank: int | None, slow_pair: bool) -> str | None:
 def missed_overlap(model: Mapping[str, Any], ranks: Sequence[RankTimes]) -> str:
     """A sentence if messages could travel during backward, and did not; otherwise empty."""
     method, timing = _method_in(model), model.get("timing")
-    if method is None or why_it_blocks(method):
+    if method is None or why_it_blocks(method) or "exchange" in model:
         return ""
     if timing == "atc":
         return (
@@ -134,6 +134,7 @@ def fewer_waits(model: Mapping[str, Any], ranks: Sequence[RankTimes], nodes: int
     hidden = 0.0 if config.is_delayed else sum(one.hidden for one in ranks) / len(ranks)
     steps = RecentSteps(step, step - waited, (waited,), TRIAL, hidden)
     is_known = config.method or method.needs.gossiped  # The policy knows the bytes of no others.
-    if is_known and (found := gain_of_auto(config, steps, StepModel(nodes=max(nodes, 2)))):
+    is_open = is_known and "exchange" not in model  # Otherwise the job has timed its candidates.
+    if is_open and (found := gain_of_auto(config, steps, StepModel(nodes=max(nodes, 2)))):
         return auto_would_take(found, step, all_reduces=method.needs.replicated)
     return LAST_RESORT if waited > LONG_WAIT * steps.compute else NOTHING_FASTER

@@ -62,6 +62,7 @@ from gossip_hvd.tuning.messages import METHOD_AUTO, MeasuredChoice
 from gossip_hvd.tuning.policy import TRIAL, PolicyState, Review
 from gossip_hvd.tuning.probing import FEW_BYTES
 from gossip_hvd.tuning.rule import is_notable
+from gossip_hvd.tuning.savings import Savings
 from gossip_hvd.tuning.step_time import StepModel
 from gossip_hvd.tuning.steps_needed import OptimizerKind
 from gossip_hvd.tuning.stragglers import FEWEST_STEPS
@@ -88,6 +89,7 @@ class AutoOptions(NamedTuple):
         gossip_overlaps: whether the adapter can gossip during backward.
         host: returns the library that can average over all ranks, or None.
         number: of the model; equal on all ranks, and different for the job's successive models.
+        savings: the model's account of its choices; by default a new one.
     """
 
     method: Method
@@ -99,6 +101,7 @@ class AutoOptions(NamedTuple):
     gossip_overlaps: bool = True
     host: Callable[[], HostLibrary | None] = lambda: None
     number: int = 0
+    savings: Savings | None = None
 
 
 class _Ballot(NamedTuple):
@@ -146,6 +149,7 @@ class Tuner:
     Attributes:
         rounds: the engine's, from ``restart`` on.
         steps: of the optimizer.
+        savings: of its choices so far.
         state: the policy's, from ``restart`` on, and only with ``auto``.
         overlaps_only_if_auto: whether this optimizer would block under ``timing="backward"``.
         is_out_of_data: whether this rank only follows the steps of others, as in ``join``.
@@ -178,6 +182,7 @@ class Tuner:
         self._gossips = self._has_chosen = False
         self._lost = 0.0
         self._alarm: BackgroundVote | None = None
+        self.savings = (auto.savings if auto else None) or Savings()
         if auto is not None:
             self._host = auto.host() if auto.asked.method else None
             host = self._host.name if self._host else ""
@@ -298,13 +303,17 @@ class Tuner:
         """Return what a resumed job or a new node must know beside its choice, as plain values."""
         if not self._chooses_method:
             return []
-        return saved_choice.stored_evidence(self.evidence.known, gossips=self._gossips)
+        return saved_choice.stored_evidence(self.evidence.found, gossips=self._gossips)
 
     def take_over(self, stored: Sequence[Any]) -> None:
         """Go on from the result of ``stored``; ``restart`` must follow. No finding is forgotten."""
         if stored:
             self._gossips = stored[0]
             self.evidence.add(saved_choice.evidence_in(stored))
+
+    def end_gossip(self) -> None:
+        """Go on with the first all-reduce; all ranks must call, with nothing in flight."""
+        self.restart(self.rounds, self.state.candidates[0])
 
     def stored_in(self, plain: Mapping[str, Any]) -> list[Any]:
         """Return the result of ``stored`` in a saved state.
@@ -318,7 +327,7 @@ class Tuner:
         stored = saved_choice.stored_in(plain, auto.method.name)
         if stored[0] and (cause := auto.why_no_merge()):
             raise CheckpointError(
-                f"the saved run has gossiped, and method='auto' cannot go on from it: {cause}. "
+                f"the saved run has gossiped, and {auto.typed} cannot go on from it: {cause}. "
                 f"Resume with method={auto.method.name!r}."
             )
         return stored
@@ -385,6 +394,7 @@ class Tuner:
         mixes = rounds.method.needs.replicated or any(stage.rule == "mix" for stage in stages)
         mixes = mixes and bool(rounds.ctx.layout.nbytes)
         is_delayed = self.state.present.is_delayed
+        self.savings.count_round()
         self._samples += is_sampled
         self._rounds_to_review -= 1
         return self._window.add(step if is_timed else None, mixes=mixes, is_delayed=is_delayed)
@@ -459,6 +469,8 @@ class Tuner:
             rounds, sees_backward = self.rounds, self.timer.sees_backward
             overlaps = rounds.backward and sees_backward and not self.overlaps_only_if_auto
             self._announcer.announce(state, review, rounds, self._since, overlaps=overlaps)
+            if choice := self._announcer.choice:
+                self.savings.note(choice, self.steps.rounds_in_one)
 
     def _ballot(self) -> _Ballot:
         evidence, job = self._evidence_of_group(), self.job_model()

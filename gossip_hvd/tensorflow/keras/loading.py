@@ -59,7 +59,7 @@ def load_model(
         >>> with tempfile.TemporaryDirectory() as folder:
         ...     model.save(f"{folder}/model.keras")
         ...     hvd.load_model(f"{folder}/model.keras").optimizer.gossip.method.name
-        'crossover'
+        'allreduce'
     """
     known = {kind.__name__: kind for kind in custom_optimizers or ()}
     version, objects = _reader_of(filepath), {**known, **(custom_objects or {})}

@@ -124,7 +124,7 @@ def attach(
     if sample_weight_of(current).wants_same_batch:
         options = for_same_batch(options)
     blocks = partial(why_unpredicted, type(optimizer), options.get("timing"))
-    chosen, settled, _ = choose(method, {**options}, blocks)
+    chosen, settled, _ = choose(method, {**options}, blocks, segments)
     followers = [follower_of(one, overlaps=settled.may_overlap(chosen)) for one in wrappers]
     unused |= not followers or any(one.finds_unused for one in followers)
     first = FirstWeights(optimizer, len(wrappers))

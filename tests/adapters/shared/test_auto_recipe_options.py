@@ -106,3 +106,21 @@ def test_method_auto_implies_the_recipe_and_the_correction(monkeypatch):
 def test_method_auto_refuses_what_belongs_to_one_method(beside, words):
     with pytest.raises(ConfigError, match=words):
         choose("auto", beside)
+
+
+@pytest.mark.parametrize(
+    ("options", "gossips"),
+    [
+        ({}, False),
+        ({"timing": "blocking", "seed": 3, "wire_dtype": None, "lr_correction": False}, False),
+        ({"timing": "delayed"}, True),
+        ({"timing": "delayed", "staleness": 1}, True),
+        ({"wire_dtype": "int8"}, True),
+        ({"lr_correction": True}, True),
+        ({"recipe": "auto"}, True),
+        ({"peers": 2}, True),
+    ],
+)
+def test_an_option_that_only_gossip_has_implies_crossover(options, gossips):
+    method, common, _ = choose(None, options)
+    assert common.typed_name(method) == ("crossover" if gossips else "default")

@@ -282,6 +282,7 @@ def test_small_gradients_are_averaged_as_one_tensor_on_every_route(me: Rank) -> 
     ):
         model.fit(mine, -mine, batch_size=2, shuffle=False, verbose=0)
     control.fit(every, -every, batch_size=2 * me.size, shuffle=False, verbose=0)
-    assert {tuple(call.args[0].shape) for call in spy.call_args_list} == {(48,)}
+    shapes = {tuple(call.args[0].shape) for call in spy.call_args_list}
+    assert shapes == {(48,), (8,)}, "all gradients, and in fp16 a flag for each tensor's range"
     for ours, expected in zip(model.get_weights(), control.get_weights(), strict=True):
         np.testing.assert_allclose(ours, expected, atol=1e-6)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 
 import numpy as np
 import pytest
@@ -52,7 +53,7 @@ def test_spikes_and_tiny_gradients_train_as_in_one_process(me: Rank) -> None:
         with scripted({0: name}):
             optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(**rule), method="auto")
             found = fitted(compiled(optimizer, **options), [me.rank], factors)
-            np.testing.assert_allclose(found, expected, atol=1e-6 if "fp16" in name else 1e-4)
+            np.testing.assert_allclose(found, expected, atol=1e-6 if "fp16" in name else 5e-4)
             optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(1e17), method="auto")
             found = fitted(compiled(optimizer, **options), [me.rank], factors[2:3])
             np.testing.assert_allclose(found, tiny, atol=1e-6)
@@ -110,3 +111,21 @@ def test_a_weight_that_is_not_finite_ends_the_job_under_horovods_all_reduce(me: 
         model = compiled(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1), method="auto"))
         with pytest.raises(Exception, match="are not finite"):
             fitted(model, [me.rank], factors)
+
+
+@pytest.mark.default_method
+@on_ranks(JOBS)
+def test_without_a_method_fit_trains_one_model_also_from_a_checkpoint_of_gossip(me: Rank) -> None:
+    factors = np.ones((3, me.size), np.float32)
+    expected = fitted(compiled(keras.optimizers.SGD(0.1)), [*range(me.size)], factors)
+    model = compiled(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1)))
+    np.testing.assert_allclose(fitted(model, [me.rank], factors), expected, atol=1e-6)
+
+    saving = partial(hvd.callbacks.GossipCheckpoint, me.new_path())
+    adam = partial(keras.optimizers.Adam, 0.01)
+    old = compiled(hvd.DistributedOptimizer(adam(), method="crossover", timing="delayed"))
+    fitted(old, [me.rank], factors, callbacks=[saving()])
+    model = compiled(hvd.DistributedOptimizer(adam()))
+    found = fitted(model, [me.rank], factors, callbacks=[saving()], epochs=2)
+    assert model.optimizer.gossip.round == 6
+    assert len(set(me.gather(found.tobytes()))) == 1

@@ -135,13 +135,11 @@ def test_an_all_reduce_with_the_scripts_compression_is_not_called_exact(me: Rank
 
 
 @on_ranks([Job(2)])
-def test_a_warning_that_concerns_only_gossip_waits_for_it(me: Rank) -> None:
-    with scripted({4: "gossip"}):
-        with warned(me):
-            run = wrapped(torch.optim.Rprop)
-            train(*run, steps=3)
-        with warned(me, "method='auto' has begun to gossip", "no effect with Rprop"):
-            train(*run, steps=3)
+def test_an_optimizer_whose_rate_cannot_be_corrected_forbids_gossip(me: Rank) -> None:
+    with warned(me):
+        model, optimizer = wrapped(torch.optim.Rprop)
+        train(model, optimizer, steps=3)
+    assert "learning rate of Rprop" in optimizer.gossip._model.factory.evidence.against_gossip
 
 
 @on_ranks([Job(2)])

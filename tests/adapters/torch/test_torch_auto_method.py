@@ -96,7 +96,7 @@ def test_on_a_fast_link_it_stays_with_horovod(me: Rank) -> None:
         assert choice.step == choice.baseline_step == pytest.approx(1.0, rel=0.01)
 
 
-@on_ranks([Job(2), Job(3, "auto", 2)])
+@on_ranks([Job(2), Job(4, "auto", 2)])
 def test_shuffled_data_gossip_with_the_correction_and_end_with_one_state(me: Rank) -> None:
     with slow_link(*SLOW) as told, warned(me):
         run = Training(me).until_gossip().train(TRIAL)
@@ -215,7 +215,7 @@ class FromFirstWeights(torch.optim.SGD):
 def test_an_optimizer_that_overwrites_the_weights_keeps_the_all_reduce(me: Rank) -> None:
     with slow_link(*SLOW) as told:
         assert Training(me, make=FromFirstWeights).train(2 * TRIAL).is_equal_everywhere
-    assert any("FromFirstWeights would overwrite mixed weights" in line for line in told)
+    assert any("FromFirstWeights would overwrite mixed weights" in line for line in told), told
 
 
 @pytest.mark.skipif(not hasattr(torch.amp, "GradScaler"), reason="no loss scaler for the CPU")

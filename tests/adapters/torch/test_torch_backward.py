@@ -520,7 +520,10 @@ def test_the_first_line_says_which_timing_a_run_has_and_why(rank: Rank) -> None:
         lines = []
         hvd.init(node_size=1)
         log.addHandler(handler)
+        level = log.level
+        log.setLevel(logging.INFO)
         assert Run(rank, **arguments).optimizer.gossip.options.timing == timing
+        log.setLevel(level)
         log.removeHandler(handler)
         hvd.shutdown()
         assert rank.rank or words in lines[0], lines

@@ -182,6 +182,13 @@ def test_a_weight_that_is_not_finite_ends_the_job_under_every_all_reduce(me: Ran
             with pytest.raises(NotFiniteError, match=r"round 31: values of .* are not finite"):
                 run.train(3)
     with scripted({0: "host"}), warned(me):
+        mask = nn.Parameter(torch.tensor([0.0, 0.0, -math.inf]))
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD([mask], 0.1), method="auto")
+        for _ in range(33):
+            optimizer.zero_grad()
+            mask.softmax(0)[0].backward()
+            optimizer.step()
+        assert mask[0] < mask[1]
         run = Fit(me, nan_policy="ignore")
         run.model.bias.data[0] = math.nan
         assert run.train(33).model.weight.isnan().any()

@@ -205,8 +205,7 @@ def test_rank_0_says_in_one_short_line_what_trains_and_how(me: Rank) -> None:
             assert "training starts on 2 nodes with method 'crossover'" in line
             assert ("with the next step" if options else "with backward") in line
             assert len(line) < 180
-            assert level == ("INFO" if options else "WARNING")
-            assert ("allreduce" in line) == (not options)
+            assert level == "INFO"
 
 
 @on_ranks([Job(2)], bare=True)
@@ -231,8 +230,9 @@ def test_the_first_line_says_if_overlap_changes_the_recipes_bits(me: Rank) -> No
 def test_who_changed_nothing_but_the_import_reads_three_lines() -> None:
     done = launch(UNCHANGED, 2, environ={"GOSSIP_HVD_NODE_SIZE": "1"})
     assert done.code == 0, done.text
-    for sentence in (DECIDES, NEVER, "each node sends 128 Bytes in a step"):
+    for sentence in (DECIDES, "keeps Horovod's all-reduce", "has ended with Horovod's all-reduce"):
         assert done.err.count(sentence) == 1, done.text
+    assert done.err.count("gossip_hvd: ") == 3, done.text
 
 
 @pytest.mark.extended

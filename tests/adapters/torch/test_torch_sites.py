@@ -134,7 +134,7 @@ def test_with_adam_and_with_sums_every_rank_counts_equally(me: Rank) -> None:
     for method in ("crossover", "sgp", "local_sgd"):
         for kind, op, expected in (
             (torch.optim.Adam, hvd.Average, -2 / 3),  # Steps of −1, +1 and −1.
-            (torch.optim.SGD, hvd.Sum, -2 * 1.5 * (1 - 5 + 3) / 3),  # The mean site has 1.5 ranks.
+            (torch.optim.SGD, hvd.Sum, -2 * (1 - 5 + 3)),
         ):
             model = torch.nn.Linear(1, 1, bias=False)
             torch.nn.init.zeros_(model.weight)

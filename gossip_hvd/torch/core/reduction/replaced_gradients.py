@@ -14,18 +14,19 @@ import numpy as np
 import torch
 
 from gossip_hvd.job.context import Session
-from gossip_hvd.torch.core.checks.sampled_values import to_host
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor
+from gossip_hvd.torch.core.operations.precision import host_float64
 
 
 def average_over_all_ranks(current: Session, key: str, parameters: Sequence[torch.Tensor]) -> None:
     """Replace each gradient that differs between the ranks with data by their mean; all call."""
-    name, compute = (
-        f"the gradients that the script has replaced ({key})",
-        current.operations.compute,
-    )
+    name = f"the gradients that the script has replaced ({key})"
+    compute = current.operations.compute
     trained = [p for p in parameters if p.requires_grad and not is_dtensor(p)]
-    marks = np.nan_to_num(np.array(to_host([*map(_sum_and_norm, trained)])))
+    if not trained:
+        return
+    on_device = torch.stack([_sum_and_norm(p).to(trained[0].device) for p in trained])
+    marks = np.nan_to_num(host_float64(on_device).numpy())
     ((largest, negated_least),), _ = compute(
         "allreduce", name, [np.stack([marks, -marks])], op="max"
     )
