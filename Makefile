@@ -41,7 +41,7 @@ help:  ## show this list
 setup:  ## make .venv: MPI, frameworks, Horovod; FRAMEWORKS= PYTHON= DEVICE= VERSIONS= MPI=
 	@$(SETUP)
 
-demo:  ## train over an emulated slow link, by all-reduce and with method="auto"; installs PyTorch only
+demo:  ## train over an emulated slow link, by all-reduce, by default and by gossip; installs PyTorch only
 	@$(SETUP) --demo torch
 	@$(IN_VENV) .venv/bin/python examples/demo.py
 

@@ -1,12 +1,12 @@
-"""Trains one model over an emulated slow link, by all-reduce in fp16 and with README's option.
+"""Trains over an emulated slow link: by all-reduce in fp16, by default, and by Crossover-SGD.
 
 ``make demo`` runs it with ``torch_digits.py``, and ``make demo-keras`` with ``keras_digits.py``.
-Four ranks of this machine are four nodes. It prints the time and the final accuracy of both runs,
+Four ranks of this machine are four nodes. It prints the time and the final accuracy of each run,
 draws build/demo.png, and ends with an error if an accuracy is too low.
 
 Slowing down Horovod's own connections needs root, so the all-reduce is this library's. It sends the
 bytes and computes the mean that Horovod does. The link sets most of its time, and the processor
-most of the other run's, so the ratio of the two depends on the machine.
+most of the other runs', so the ratios depend on the machine.
 """
 
 from __future__ import annotations
@@ -37,10 +37,11 @@ PLOT = Path(__file__).resolve().parents[1] / "build" / "demo.png"
 RANKS = 4
 EPOCHS = 7
 MEGABITS, ROUND_TRIP = 10, 1
-EXACT, ADVICE = "all-reduce in fp16", 'method="auto"'
+EXACT, DEFAULT, GOSSIP = "all-reduce in fp16", "the default", 'Crossover-SGD, recipe="auto"'
 WAYS = {
     EXACT: ["--method", "allreduce", "--timing", "backward", "--fp16"],
-    ADVICE: ["--method", "auto"],
+    DEFAULT: [],
+    GOSSIP: ["--method", "crossover", "--recipe", "auto", "--lr-correction"],
 }
 LEAST_ACCURACY = 0.97
 LARGEST_LOSS = 0.02
@@ -97,7 +98,7 @@ def main() -> int:
     console.print(
         f"{summary(found)} The plot: {PLOT}\n\n"
         "To try your own script on this link:\n. .venv/bin/activate\n"
-        f"GOSSIP_HVD_EMULATE_LINK={MEGABITS}mbit,{ROUND_TRIP}ms GOSSIP_HVD_METHOD=auto "
+        f"GOSSIP_HVD_EMULATE_LINK={MEGABITS}mbit,{ROUND_TRIP}ms "
         "horovodrun -np 4 python train.py\n",
         highlight=False,
         soft_wrap=True,  # A command that is broken into lines cannot be pasted.
@@ -134,7 +135,7 @@ def follow(progress: Progress, line: str) -> None:
     """Count the epochs in a line of the job's output, and show what the job has chosen."""
     if epoch := re.search(r"epoch +\d+ of .*, ([\d.]+) s", line):
         advance(progress, seconds=epoch[1])
-    elif "method='auto' uses" in line:
+    elif re.search(r"gossip_hvd: .* uses .* from step", line):
         progress.console.print(line.strip(), markup=False, highlight=False)
 
 
@@ -179,12 +180,12 @@ def launch(runs: list[str], on_line: Callable[[str], None]) -> None:
 
 
 def summary(found: Found) -> str:
-    """Return how README's option compares with all-reduce."""
-    exact, advice = found[EXACT], found[ADVICE]
+    """Return how the default and gossip compare with all-reduce."""
+    exact, default, gossip = (found[way]["seconds"] for way in WAYS)
     return (
-        f"With {ADVICE} the training was {exact['seconds'] / advice['seconds']:.1f} times as fast "
-        f"as with {EXACT}, and read {advice['merged_accuracy']:.1%} of the test digits right, "
-        f"against {exact['merged_accuracy']:.1%}. The all-reduce mostly waits for the link. "
+        f"With only the import changed, the training was {exact / default:.1f} times as fast as "
+        f"with {EXACT}, and with Crossover-SGD {exact / gossip:.1f} times. The all-reduce "
+        "mostly waits for the link. "
         f"With fewer bits the processor limits a step, and here {RANKS} ranks share "
         f"{len(os.sched_getaffinity(0))} cores, so a faster or idler machine shows a higher ratio."
     )

@@ -21,9 +21,9 @@ BAR = 20
 def options(description: str, epochs: int, *, curve: bool = False) -> argparse.ArgumentParser:
     """Return a parser of the options of all examples; gossip_hvd has defaults for most of them."""
     parser = argparse.ArgumentParser(description=description)
-    parser.add_argument("--method", help="auto, allreduce, crossover (the default) or gossip")
+    parser.add_argument("--method", help="auto, allreduce, crossover or gossip; by default none")
     parser.add_argument(
-        "--timing", help="atc: exchange after the step (the default here); backward; awc: delayed"
+        "--timing", help="atc: after the step (here a method's default); backward; awc: delayed"
     )
     parser.add_argument("--wire-dtype", help="quantize what gossip sends: int8, int4, bfloat16")
     parser.add_argument("--recipe", help="auto: the job chooses its timing and its bits")
@@ -58,7 +58,7 @@ def chosen(args: argparse.Namespace, seed: int) -> dict[str, Any]:
 
 
 def _timing(args: argparse.Namespace) -> str | None:
-    return args.timing or (None if args.recipe or args.method == "auto" else "atc")
+    return args.timing or (None if args.recipe or args.method in (None, "auto") else "atc")
 
 
 class Training:

@@ -75,7 +75,7 @@ BANDS = {
 """
 
 DEFAULT = (
-    "Without an option, a job runs Crossover-SGD as its paper defines it, which loses "
+    '`method="crossover"` is Crossover-SGD as its paper defines it, which loses '
     "[little accuracy](results.md#accuracy) with SGD on up to 16 nodes. With Adam it needs "
     "[up to three times the steps](results.md#the-learning-rate) there, and up to twice with "
     "`lr_correction=True`."

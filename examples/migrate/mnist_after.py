@@ -1,4 +1,4 @@
-"""The same loop with gossip_hvd: nodes gossip weights; see mnist_before.py."""
+"""The same loop with gossip_hvd, which changes only the import; see mnist_before.py."""
 
 import torch
 from sklearn.datasets import load_digits
