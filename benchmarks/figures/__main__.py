@@ -15,6 +15,7 @@ import subprocess
 import sys
 import time
 
+from benchmarks.calls import comparison as calls
 from benchmarks.figures.parts import PARTS
 from benchmarks.figures.tables import TABLES
 from benchmarks.headline import report as headline
@@ -56,7 +57,7 @@ def main() -> str | None:
         return f"figures: no page was written. Measure again with --only {' '.join(failed)}"
     headline.plot()
     papers.plot()
-    tables = TABLES | headline.TABLES | papers.TABLES | kinds.TABLES
+    tables = TABLES | headline.TABLES | papers.TABLES | kinds.TABLES | calls.TABLES
     for page, text in outdated(tables).items():
         page.write_text(text, encoding="utf-8")
         print(f"{page.relative_to(ROOT)}: rewritten")

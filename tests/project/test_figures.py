@@ -5,6 +5,7 @@ import subprocess
 
 import pytest
 
+from benchmarks.calls import comparison as calls
 from benchmarks.curve.report import ms, ratio
 from benchmarks.figures.parts import PARTS
 from benchmarks.figures.tables import TABLES
@@ -16,7 +17,7 @@ from tools.tables import outdated
 
 @pytest.mark.prose
 def test_the_pages_show_the_saved_figures():
-    assert not list(outdated(TABLES)), "run: make results ARGS=--only"
+    assert not list(outdated(TABLES | calls.TABLES)), "run: make results ARGS=--only"
     names = "README.md", "docs/reference/results.md", "benchmarks/README.md"
     pages = "".join((ROOT / name).read_text() for name in names)
     assert [name for name in TABLES if pages.count(f"<!-- table: {name} -->") != 1] == []
@@ -25,7 +26,7 @@ def test_the_pages_show_the_saved_figures():
 def test_all_files_are_from_the_one_command_at_a_clean_commit():
     saved = {path.stem for path in RESULTS.glob("*.json")}
     # These have commands of their own, and their tables are shown once they are measured.
-    assert saved - {*real_size.FURTHER_TABLES} == {*PARTS, real_size.STEM}
+    assert saved - {*real_size.FURTHER_TABLES} == {*PARTS, real_size.STEM, calls.STEM}
     abouts = {stem: load(stem)["about"] for stem in saved}
     assert {len(about["commit"]) for about in abouts.values()} == {12}
     for name in PARTS:
