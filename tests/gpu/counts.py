@@ -38,7 +38,6 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import gossip_hvd
-from benchmarks.gossiping import gossiping
 from gossip_hvd.buffer import device, layout
 from gossip_hvd.engine import progress, rounds
 from gossip_hvd.job import batching
@@ -46,6 +45,7 @@ from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.reduction import reduction
 from gossip_hvd.transport.exchange import Exchange
 from gpu.gpt2 import Gpt2
+from gpu.settings import gossiping
 from gpu.shapes import SHAPES, Noisy
 from gpu.stand_in import LazyStream, a_card
 from gpu.values import OPTIONS

@@ -17,8 +17,8 @@ import numpy as np
 import torch
 
 import gossip_hvd.keras as hvd
-from benchmarks.gossiping import gossiping
 from gpu import strict_device
+from gpu.settings import gossiping
 from gpu.stand_in import LazyStream
 
 aten = torch.ops.aten

@@ -117,3 +117,8 @@ def check_all(table: Table, gpus: int) -> None:
             print(*outputs, sep="\n")
         simulated = ", simulated" if gpus < setting.gpus else ""
         table.check(has_trained_one_model(outputs), f"{setting.title}{simulated}")
+
+
+def gossiping(options):
+    """Return a case's options with Crossover-SGD, unless they name a method or a recipe."""
+    return options if "recipe" in options else {"method": "crossover", **options}

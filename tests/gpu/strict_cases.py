@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 import gossip_hvd.torch as hvd
-from benchmarks.gossiping import gossiping
 from gpu import strict_device
+from gpu.settings import gossiping
 from gpu.stand_in import device_runs
 
 CPU = torch.device("cpu")

@@ -13,9 +13,9 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from benchmarks.gossiping import gossiping
 from gossip_hvd.job import ranks
 from gossip_hvd.torch import ddp
+from gpu.settings import gossiping
 from gpu.stand_in import a_card, offloading
 from gpu.table import Table
 

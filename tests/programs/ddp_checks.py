@@ -25,7 +25,6 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import (
 )
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.gossiping import gossiping
 from gossip_hvd import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.ranks import node, node_size, nodes
@@ -35,6 +34,7 @@ from gossip_hvd.tuning.probing import TIMED_STEPS
 
 FOLDER = Path(sys.argv[1])
 CHECKS: dict[str, Callable[[], object]] = {}
+GOSSIP = {"method": "crossover"}
 RUNS: list[dict[str, Any]] = [
     *({"method": name} for name in METHODS if name not in ("schedule",)),
     *({"recipe": name} for name in ("accurate", "decentralized", "sparse")),
@@ -137,12 +137,12 @@ def bits() -> object:
     for options in RUNS:
         if "TORCHELASTIC_RUN_ID" in os.environ:
             model, optimizer = made()
-            ddp.attach(model, optimizer, **gossiping(options))
+            ddp.attach(model, optimizer, **options)
         else:
             from gossip_hvd.torch import DistributedOptimizer
 
             model, optimizer = made(lambda net: net)
-            DistributedOptimizer(optimizer, model.named_parameters(), **gossiping(options))
+            DistributedOptimizer(optimizer, model.named_parameters(), **options)
         train(model, optimizer)
         optimizer.gossip.drain()
         found.append(of_ranks(model.parameters()))
@@ -433,7 +433,7 @@ def advice() -> None:
 def skipping_run(options: dict[str, Any], skip: str, skipped: int = 2) -> list[str]:
     """Node 0 skips a step, and all ranks all-reduce their loss; returns the weights' digests."""
     model, optimizer = made()
-    gossip = ddp.attach(model, optimizer, **gossiping(options))
+    gossip = ddp.attach(model, optimizer, **options)
     scaler = torch.amp.GradScaler("cpu") if skip == "scaler" else None
     for step in range(skipped + 2):
         optimizer.zero_grad()
@@ -464,9 +464,9 @@ def skipping_run(options: dict[str, Any], skip: str, skipped: int = 2) -> list[s
 def skipped_steps() -> None:
     """A collective of the program after a skipped step neither hangs nor changes the result."""
     with warned("the step counts as skipped"):
-        assert skipping_run({}, "silent") == skipping_run({}, "announced")
+        assert skipping_run(GOSSIP, "silent") == skipping_run(GOSSIP, "announced")
         if hasattr(torch.amp, "GradScaler"):  # Older versions scale on GPUs only.
-            assert len(set(skipping_run({}, "scaler"))) <= nodes()
+            assert len(set(skipping_run(GOSSIP, "scaler"))) <= nodes()
             skipping_run({"recipe": "sparse", "compression_ratio": "auto"}, "scaler", TIMED_STEPS)
 
 
@@ -499,7 +499,7 @@ def clipped_short_steps_are_ddp() -> None:
     def accumulate(limit: float | None, **options: Any) -> Any:
         model, optimizer = made()
         if options:
-            ddp.attach(model, optimizer, backward_passes_per_step=3, **gossiping(options))
+            ddp.attach(model, optimizer, backward_passes_per_step=3, **options)
         for number in range(15):
             model(batch(number)).square().mean().backward()
             if number % 5 in (2, 4):

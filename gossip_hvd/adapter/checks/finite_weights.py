@@ -6,8 +6,6 @@ that is infinite from the start, such as a mask before a softmax, may stay so.
 
 from __future__ import annotations
 
-from itertools import compress
-
 import numpy as np
 
 from gossip_hvd.adapter.checks.check import Check
@@ -36,13 +34,14 @@ class FiniteWeights(Check):
         return self.sampler.all_reduces and is_turn
 
     def on_weights(self, sample: Sample) -> None:  # noqa: D102
-        infinite = {*compress(sample.names, np.isinf(sample.values).any(axis=1))}
+        rows = dict(zip(sample.names, sample.values, strict=True))
+        infinite = {name for name, row in rows.items() if np.isinf(row).any()}
         if self._infinite is None:
             self._infinite = infinite
             if (model := self.sampler.model()) and infinite:
                 model.factory.evidence.forbid_gossip(f"{min(infinite)!r} has infinite values")
             return
-        bad = {*compress(sample.names, np.isnan(sample.values).any(axis=1))}
+        bad = {name for name, row in rows.items() if np.isnan(row).any()}
         if (bad := bad | infinite - self._infinite) and (model := self.sampler.model()):
             model.listeners.add(_Refusal(min(bad)))
 
