@@ -233,9 +233,11 @@ def test_rare_rows_are_found_if_frequent_words_have_half_of_the_gradient(me: Ran
 @on_ranks([Job(2)])
 def test_a_check_that_fails_rules_gossip_out(me: Rank) -> None:
     fails = mock.patch.object(DataSkew, "on_job_sample", side_effect=KeyError)
-    with scripted({1: "allreduce"}), findings() as found, fails:
-        Classes(me).train(4)
-    assert me.rank or found.keys() == {DATA_SKEW}
+    with scripted({1: "allreduce"}), fails:
+        run = Classes(me)
+        run.train(4)
+    cause = run.optimizer.gossip._model.factory.evidence.against_gossip
+    assert me.rank or f"its check {DATA_SKEW!r} has failed" in cause
 
 
 @on_ranks([Job(2)])

@@ -85,7 +85,7 @@ def peaks(tensors: Sequence[Any]) -> torch.Tensor:
     if VERSION >= (2, 4) and real[0].is_cuda:
         found = [*torch._foreach_norm(real, math.inf)]
     else:  # On the CPU that norm takes ten times as long.
-        found = [torch.stack(one.aminmax()).abs().amax() for one in real]
+        found = [torch.stack([one.amin(), one.amax()]).abs().amax() for one in real]
     return torch.stack([one.to(real[0].device) for one in found])
 
 
