@@ -194,8 +194,8 @@ FAULTS = {
     ),
     "failed-check-allows-gossip": Fault(
         "adapter/sampling/sampler.py",
-        "if subscriber.guards_gossip and",
-        "if not subscriber.guards_gossip and",
+        "if subscriber.guards_gossip and self.chooses_method",
+        "if not subscriber.guards_gossip and self.chooses_method",
         "adapters/torch/test_torch_auto_checks.py",
     ),
     "every-optimizer-is-alike": Fault(
@@ -261,8 +261,8 @@ FAULTS = {
     ),
     "every-script-votes": Fault(
         "engine/finite_vote.py",
-        "self.is_on |= bool(votes[-1])",
-        "self.is_on = True",
+        "self.reads.anywhere |= bool(votes[-1])",
+        "self.reads.anywhere = True",
         "adapters/torch/test_torch_auto_habits.py",
     ),
     "skipped-steps-go-unnoticed": Fault(
@@ -310,7 +310,7 @@ FAULTS = {
     ),
     "alarm-is-not-heard": Fault(
         "engine/autotune/tuner.py",
-        "return alarm is not None and alarm.result",
+        "return has_news",
         "return False",
         "engine/test_auto_method.py",
     ),

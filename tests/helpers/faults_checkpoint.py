@@ -18,7 +18,7 @@ def build(own_disks=False, **init):
     torch.manual_seed(hvd.rank())
     model = torch.nn.Linear(30, 20)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD(model.parameters(), lr=0.1),
-                                         model.named_parameters())
+                                         model.named_parameters(), method="crossover")
     parts = {"model": model, "optimizer": optimizer}
 
     def save(number, ballast=0, **options):

@@ -48,7 +48,7 @@ def test_an_example_trains_and_prints_its_results(
     file = tmp_path / "results.json"
     seeds = (3, 4) if SOAK or ranks == 1 else (3,)
     options = ["--node-size", "1", "--epochs", "1", "--seed", *map(str, seeds), "--json", f"{file}"]
-    output = run(ranks, example, *options, *further)
+    output = run(ranks, example, "--method", "crossover", *options, *further)
 
     result = json.loads(file.read_text())
     assert result["method"] == "crossover"
