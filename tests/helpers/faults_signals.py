@@ -26,7 +26,7 @@ def fit(at_batch):
                 at_batch()
     hvd.init(node_size=1)
     model = keras.Sequential([keras.layers.Dense(1)])
-    model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.01)), "mse")
+    model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.01), method="crossover"), "mse")
     x = numpy.ones((8000, 3), "float32")
     model.fit(x, x[:, :1], batch_size=4, verbose=0, callbacks=[Fault()])
 """
@@ -81,7 +81,7 @@ SIGNALS: tuple[Fault, ...] = (
         0,
         r"(?s)(trained.*){4}no progress for \d+ s on host \S+: rank [01] .node 0., round 20",
         ranks=4,
-        environ=SHORT_TIMEOUTS | {"GOSSIP_HVD_STALL_TIMEOUT": "60"},
+        environ=SHORT_TIMEOUTS | {"GOSSIP_HVD_STALL_TIMEOUT": "60", "GOSSIP_HVD_SCOPE": "node"},
     ),
     Fault(
         "interrupt of a rank that is in the midst of an exchange, under AWC",

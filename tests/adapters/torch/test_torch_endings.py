@@ -125,7 +125,7 @@ def test_a_rank_that_keeps_its_node_waiting_ends_the_job(scope: str) -> None:
     body = f"train(4000, 20, lambda: time.sleep(60), node_size=2, horovod_scope={scope!r})"
     outcome = ends(body, 3, environ=STALL)
     assert "StallError" in outcome.err
-    assert "GOSSIP_HVD_STALL_TIMEOUT" in outcome.err
+    assert "GOSSIP_HVD_SHUTDOWN_TIMEOUT" in outcome.err, "the limit for a rank that is busy"
 
 
 @pytest.mark.extended
