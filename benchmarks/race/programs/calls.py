@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import random
 import re
 import time
 from collections.abc import Iterable
@@ -30,6 +31,7 @@ RANK, SIZE = (
     int(os.environ.get(f"OMPI_COMM_WORLD_{name}") or os.environ[f"PMI_{name}"])
     for name in ("RANK", "SIZE")
 )
+CYCLE = 1e-3
 OPTIONS = {"method": None} if given.library == "gossip_hvd" else {}
 
 
@@ -62,9 +64,14 @@ def rows_of_tensorflow() -> Iterable[Row]:
 
 
 def seconds_of(row: Row) -> float:
-    """Return the median time of a row's calls; one more call first brings the ranks together."""
-    times = []
+    """Return the median time of a row's calls; one more call first brings the ranks together.
+
+    Each call begins at a random point of Horovod's cycle, as in a script that computes in between.
+    Calls that follow each other at once would take whole cycles, whatever their own work is.
+    """
+    times, phases = [], random.Random(0)
     for _ in range(1 + row.repeats):
+        time.sleep(phases.uniform(0, CYCLE))
         began = time.perf_counter()
         row.call()
         times.append(time.perf_counter() - began)

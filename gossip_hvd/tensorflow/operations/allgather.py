@@ -11,7 +11,6 @@ from gossip_hvd.tensorflow.operations.dispatch import (
     differentiable,
     dtypes_of,
     gathered,
-    horovod_answers,
     horovod_arguments,
     rank_in,
     reduce_dense,
@@ -19,6 +18,7 @@ from gossip_hvd.tensorflow.operations.dispatch import (
     with_rows,
     world_operation,
 )
+from gossip_hvd.tensorflow.operations.horovod_first import horovod_first
 
 
 def allgather(
@@ -77,15 +77,19 @@ def grouped_allgather(
     """
     tensors = [tensor_of(tensor) for tensor in tensors]
 
-    def gather(*inputs: Any) -> list[Any]:
-        if not horovod_answers(process_set, inputs):
-            outputs = world_operation("allgather", inputs, name, dtypes_of(inputs))
-            return [with_rows(out, x) for out, x in zip(outputs, inputs, strict=True)]
+    def by_library(inputs: Sequence[Any], **how: Any) -> list[Any]:
+        outputs = world_operation("allgather", inputs, name, dtypes_of(inputs), **how)
+        return [with_rows(out, x) for out, x in zip(outputs, inputs, strict=True)]
+
+    def by_horovod(inputs: Sequence[Any]) -> list[Any]:
         names = [name and f"{name}_{i}" for i in range(len(inputs))]
         which = [
             horovod_arguments("allgather", each, ignore_name_scope, process_set) for each in names
         ]
         return [gathered(x, "allgather", **each) for x, each in zip(inputs, which, strict=True)]
+
+    def gather(*inputs: Any) -> list[Any]:
+        return horovod_first("allgather", name, process_set, inputs, by_horovod, by_library)
 
     def backward(gradients: Sequence[Any], outputs: Sequence[Any]) -> list[Any]:
         means = reduce_dense(gradients, process_set=process_set)

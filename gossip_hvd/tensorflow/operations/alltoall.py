@@ -11,12 +11,12 @@ import tensorflow as tf
 from gossip_hvd.tensorflow.operations.dispatch import (
     countable,
     differentiable,
-    horovod_answers,
     horovod_arguments,
     tensor_of,
     with_rows,
     world_operation,
 )
+from gossip_hvd.tensorflow.operations.horovod_first import horovod_first
 
 
 def alltoall(
@@ -53,16 +53,19 @@ def alltoall(
     tensor = tensor_of(tensor)
     given = [] if splits is None else [tf.cast(splits, tf.int32)]
 
-    def send(*inputs: Any) -> list[Any]:
-        if horovod_answers(process_set, inputs):
-            which = horovod_arguments("alltoall", name, ignore_name_scope, process_set)
-            equal = tf.constant([], tf.int32)
-            sent = countable(inputs[0], "alltoall")
-            rows, received = horovod.alltoall(sent, *(given or [equal]), **which)
-            return [countable(rows, "the result of alltoall"), received]
+    def by_horovod(inputs: Sequence[Any]) -> list[Any]:
+        which = horovod_arguments("alltoall", name, ignore_name_scope, process_set)
+        sent, equal = countable(inputs[0], "alltoall"), tf.constant([], tf.int32)
+        rows, received = horovod.alltoall(sent, *(given or [equal]), **which)
+        return [countable(rows, "the result of alltoall"), received]
+
+    def by_library(inputs: Sequence[Any], **how: Any) -> list[Any]:
         dtypes = [tensor.dtype, tf.int32]
-        rows, received = world_operation("alltoall", [*inputs, *given], name, dtypes)
+        rows, received = world_operation("alltoall", [*inputs, *given], name, dtypes, **how)
         return [with_rows(rows, tensor), tf.ensure_shape(received, [None])]
+
+    def send(*inputs: Any) -> list[Any]:
+        return horovod_first("alltoall", name, process_set, inputs, by_horovod, by_library)
 
     def backward(gradients: Sequence[Any], outputs: Sequence[Any]) -> list[Any]:
         return [alltoall(gradients[0], outputs[1], process_set=process_set)[0]]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Any
 
 import horovod.tensorflow as horovod
@@ -14,15 +13,14 @@ from gossip_hvd.tensorflow.operations.dispatch import (
     as_tensor,
     differentiable,
     dtypes_of,
-    horovod_answers,
     horovod_arguments,
     reduce_dense,
     reducible,
     tensor_of,
-    unless_refused,
     with_shapes,
     world_operation,
 )
+from gossip_hvd.tensorflow.operations.horovod_first import horovod_first
 from gossip_hvd.tensorflow.variable_memory import native
 
 
@@ -54,22 +52,18 @@ def broadcast(
     """
     tensor = tensor_of(tensor)
 
-    def by_horovod(tensor: Any) -> list[Any]:
+    def by_horovod(inputs: Sequence[Any]) -> list[Any]:
         which = horovod_arguments("broadcast", name, ignore_name_scope, process_set)
-        return [horovod.broadcast(reducible(tensor, "broadcast"), _for_horovod(root_rank), **which)]
+        sent = reducible(inputs[0], "broadcast")
+        return [horovod.broadcast(sent, _for_horovod(root_rank), **which)]
 
-    def by_library(*inputs: Any) -> list[Any]:
-        outputs = world_operation("broadcast", inputs, name, dtypes_of(inputs), root=root_rank)
+    def by_library(inputs: Sequence[Any], **how: Any) -> list[Any]:
+        dtypes = dtypes_of(inputs)
+        outputs = world_operation("broadcast", inputs, name, dtypes, root=root_rank, **how)
         return with_shapes(outputs, inputs)
 
-    def send(one: Any) -> list[Any]:
-        if horovod_answers(process_set, [one]):
-            return by_horovod(one)
-        # Outside a graph Horovod may try whatever it could sum, since a refusal can be caught.
-        if tf.executing_eagerly() and horovod_answers(process_set, [one], horovod.Sum):
-            ways = partial(by_horovod, one), partial(by_library, one)
-            return unless_refused("broadcast", [one], *ways)
-        return by_library(one)
+    def send(*inputs: Any) -> list[Any]:
+        return horovod_first("broadcast", name, process_set, inputs, by_horovod, by_library)
 
     def backward(gradients: Sequence[Any], outputs: Sequence[Any]) -> list[Any]:
         mean = reduce_dense(gradients, process_set=process_set)[0]

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -18,6 +19,7 @@ import horovod.tensorflow as horovod
 import numpy as np
 import tensorflow as tf
 from horovod.common.exceptions import HorovodInternalError
+from tensorflow.python.eager import record
 
 from gossip_hvd.buffer.layout import ALIGN
 from gossip_hvd.buffer.mixing import Array
@@ -39,6 +41,9 @@ HOROVODS_DTYPES = (tf.int32, tf.int64, tf.float16, tf.float32, tf.float64)
 FEW = 1 << 12
 """Elements up to which this library reduces a tensor in less time than one of Horovod's cycles."""
 
+checks_sizes: ContextVar[bool] = ContextVar("checks_sizes", default=True)
+"""False while an operation is traced whose sizes ``horovod_first`` checks."""
+
 _traced: WeakKeyDictionary[Any, Counter[Hashable]] = WeakKeyDictionary()
 
 
@@ -52,7 +57,12 @@ def reduction_name(op: Any) -> str:
 
 
 def world_operation(
-    kind: str, tensors: Sequence[Any], name: str | None, dtypes: Sequence[Any], **details: Any
+    kind: str,
+    tensors: Sequence[Any],
+    name: str | None,
+    dtypes: Sequence[Any],
+    after: Sequence[Any] | None = None,
+    **details: Any,
 ) -> list[Any]:
     """Carry out an operation over all ranks.
 
@@ -61,6 +71,8 @@ def world_operation(
         tensors: the inputs; for ``alltoall`` also the numbers of rows, if they are given.
         name: matches the operation between ranks; None for the next number.
         dtypes: of the results.
+        after: in a graph, the tensors for which it waits. By default it has state, and so waits
+            for all such operations that were traced before it.
         details: further fields of the request.
 
     Raises:
@@ -71,18 +83,31 @@ def world_operation(
         name = traced_name(kind)
     if tf.executing_eagerly():
         session.current().collectives.warn_if_local(kind)
-    if line := traced_line():
-        session.current().service(ScriptCalls).begun += 1
+    call, count = blocking_call(), len(tensors)
 
     def body(*arrays: Array) -> list[Array]:
-        with session.current().service(ScriptCalls).timed(line):
-            return _submit(kind, [np.require(a, requirements="C") for a in arrays], name, details)
+        return call(kind, arrays[:count], name, details)
 
     if tf.executing_eagerly():
         return [_tensor_sharing(r) for r in body(*(np.asarray(t) for t in tensors))]
     with tf.device("/cpu:0"):
-        results = tf.numpy_function(body, tensors, list(dtypes), stateful=True)
+        inputs = [*tensors, *(after or ())]
+        results = tf.numpy_function(body, inputs, list(dtypes), stateful=after is None)
     return list(results) if isinstance(results, list | tuple) else [results]
+
+
+def blocking_call() -> Callable[[str, Sequence[Array], str | None, dict[str, Any]], list[Array]]:
+    """Return what runs an operation on arrays, and books its time on the script's present line."""
+    if line := traced_line():
+        session.current().service(ScriptCalls).begun += 1
+
+    def call(
+        kind: str, arrays: Sequence[Array], name: str | None, details: dict[str, Any]
+    ) -> list[Array]:
+        with session.current().service(ScriptCalls).timed(line):
+            return _submit(kind, [np.require(a, requirements="C") for a in arrays], name, details)
+
+    return call
 
 
 def _tensor_sharing(array: Array) -> Any:
@@ -140,8 +165,8 @@ def is_subset(process_set: Any) -> bool:
 def horovod_answers(process_set: Any, tensors: Sequence[Any], op: Any = None) -> bool:
     """Return whether Horovod carries out an operation; equal on ranks whose calls match.
 
-    Over all ranks that is a sum or a mean, or any operation on a GPU. A rank in Horovod's ``join``
-    can take part in no other, and this library is faster for a single small tensor.
+    Over all ranks that is a sum or a mean, or any operation on a GPU; this library is faster for a
+    single small tensor. A rank in Horovod's ``join`` takes part in no other; see ``horovod_first``.
 
     Args:
         process_set: the ranks that take part.
@@ -202,6 +227,10 @@ def horovod_arguments(
     members = _given(process_set)
     if name is None and not tf.executing_eagerly():
         name, ignore_name_scope = traced_name(kind, members.process_set_id), True
+    elif name and kind != "allreduce" and not (members.process_set_id or tf.executing_eagerly()):
+        # It stands in a condition, whose scope may differ between ranks; see ``horovod_first``.
+        word = re.sub(r"\W", "_", name, flags=re.ASCII)
+        name, ignore_name_scope = f"{kind}.{word}.{count_in(_outermost_graph(), word)}", True
     return {"name": name, "ignore_name_scope": ignore_name_scope, "process_set": members}
 
 
@@ -227,18 +256,23 @@ def traced_name(kind: str, process_set_id: int = 0) -> str:
         process_set_id: of the ranks that take part; each set has its own numbers, because other
             ranks do not trace its operations.
     """
-    graph = tf.compat.v1.get_default_graph()
-    while (outer := getattr(graph, "outer_graph", None)) is not None and outer.building_function:
-        graph = outer
+    graph = _outermost_graph()
     number = count_in(graph, (kind, process_set_id))
     # TensorFlow may append a number of its own to a function's name, and allows only word signs.
     function = re.sub(r"\W", "_", re.sub(r"_\d+$", "", getattr(graph, "name", "")))
     return f"{kind}.traced.{process_set_id}.{function}.{number}"
 
 
+def _outermost_graph() -> Any:
+    graph = tf.compat.v1.get_default_graph()
+    while (outer := getattr(graph, "outer_graph", None)) is not None and outer.building_function:
+        graph = outer
+    return graph
+
+
 def tensor_of(value: Any) -> Any:
     """The value as a tensor; Keras's variables are accepted, and ``IndexedSlices`` stay."""
-    if isinstance(value, tf.IndexedSlices):
+    if isinstance(value, tf.Tensor | tf.IndexedSlices):
         return value
     if hasattr(value, "path") and hasattr(value, "value"):
         value = native(value)
@@ -270,6 +304,8 @@ def differentiable(
         backward: computes the gradients of the inputs from those of the outputs, as dense tensors,
             and the outputs.
     """
+    if tf.executing_eagerly() and not record.could_possibly_record():  # No tape is open.
+        return forward
 
     @tf.custom_gradient  # type: ignore[untyped-decorator]
     def both(*inputs: Any) -> Any:
@@ -287,6 +323,8 @@ def differentiable(
 def countable(tensor: Any, what: str) -> Any:
     """The tensor as Horovod's input, unless it is too large; a graph may look as it runs."""
     tensor, elements = not_constant(tensor), tensor.shape.num_elements()
+    if not checks_sizes.get():
+        return tensor
     if elements is None:
         fits = tf.size(tensor, tf.int64) <= counting.MOST
         check = tf.raw_ops.Assert(condition=fits, data=[counting.too_many(what, "too many")])
@@ -307,7 +345,8 @@ def reducible(tensor: Any, what: str) -> Any:
 def gathered(tensor: Any, what: str, **arguments: Any) -> Any:
     """Horovod's ``allgather``, with input and result checked."""
     tensor, ranks = countable(tensor, what), len(arguments["process_set"].ranks or ())
-    counting.warn_before_gathering(what, tensor.shape.num_elements() or 0, ranks)
+    if checks_sizes.get():
+        counting.warn_before_gathering(what, tensor.shape.num_elements() or 0, ranks)
     return countable(horovod.allgather(tensor, **arguments), f"the result of {what}")
 
 
@@ -352,7 +391,8 @@ def reduce_dense(
 
     def reduce(name: str | None, inputs: Sequence[Any]) -> list[Any]:
         which = horovod_arguments("allreduce", name, ignore_name_scope, process_set)
-        inputs = [reducible(x, "allreduce") for x in inputs]
+        if is_subset(process_set) or not tf.executing_eagerly():  # Else their sizes are known.
+            inputs = [reducible(x, "allreduce") for x in inputs]
 
         def compute() -> list[Any]:
             if len(inputs) == 1:

@@ -13,7 +13,6 @@ from gossip_hvd.tensorflow.operations.dispatch import (
     countable,
     differentiable,
     dtypes_of,
-    horovod_answers,
     horovod_arguments,
     reduction_name,
     size_of,
@@ -21,6 +20,7 @@ from gossip_hvd.tensorflow.operations.dispatch import (
     with_rows,
     world_operation,
 )
+from gossip_hvd.tensorflow.operations.horovod_first import horovod_first
 
 
 def reducescatter(
@@ -123,16 +123,18 @@ def grouped_reducescatter(
             )
         )
 
-    def reduce(*inputs: Any) -> list[Any]:
-        if horovod_answers(process_set, inputs):
-            return by_horovod(inputs)
+    def by_library(inputs: Sequence[Any], **how: Any) -> list[Any]:
         details = {
+            **how,
             "op": reduction_name(op),
             "prescale": prescale_factor,
             "postscale": postscale_factor,
         }
         outputs = world_operation("reducescatter", inputs, name, dtypes_of(inputs), **details)
         return [with_rows(out, x) for out, x in zip(outputs, inputs, strict=True)]
+
+    def reduce(*inputs: Any) -> list[Any]:
+        return horovod_first("reducescatter", name, process_set, inputs, by_horovod, by_library)
 
     def backward(gradients: Sequence[Any], outputs: Sequence[Any]) -> list[Any]:
         summed = size_of(process_set) if op == horovod.Sum else 1

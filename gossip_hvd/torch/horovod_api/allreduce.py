@@ -8,6 +8,7 @@ Gradients flow through ``allreduce``: its backward pass reduces the gradient in 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -178,9 +179,17 @@ def begin_allreduce(
     **how: bool,
 ) -> Pending:
     """Start the reduction of one tensor or of a group; ``how`` as for ``begin``."""
-    details = {"op": op, "prescale": prescale, "postscale": postscale}
     session.current().collectives.warn_if_local("allreduce")
-    return begin("allreduce", tensors, name, process_set, **details, **how)
+    return begin(
+        "allreduce",
+        tensors,
+        name,
+        process_set,
+        op=op,
+        prescale=prescale,
+        postscale=postscale,
+        **how,
+    )
 
 
 def reduce_tensors(name: str | None, how: Any, grouped: bool, *tensors: torch.Tensor) -> Any:
@@ -192,7 +201,7 @@ def reduce_tensors(name: str | None, how: Any, grouped: bool, *tensors: torch.Te
         grouped: whether the result is a tuple.
         tensors: one, or those of a group.
     """
-    if torch.is_grad_enabled() and any(tensor.requires_grad for tensor in tensors):
+    if torch.is_grad_enabled() and any(map(attrgetter("requires_grad"), tensors)):
         return _Allreduce.apply(name, how, grouped, *tensors)  # type: ignore[no-untyped-call]
     return synchronize(begin_allreduce(tensors, name, *how, grouped=grouped, awaited=True))
 

@@ -155,6 +155,39 @@ def test_no_operation_waits_for_a_rank_that_has_joined(me: Rank) -> None:
     assert hvd.join() == 1
 
 
+@on_ranks(on(("tensorflow",), [Job(2, "world")]))
+def test_gathers_that_horovod_has_cached_go_on_when_a_rank_joins(me: Rank) -> None:
+    def three(x):
+        same_name = [hvd.allgather(factor * x, name="a name/twice") for factor in (1.0, 2.0)]
+        return [*same_name, hvd.reducescatter(x, op=hvd.Sum)]
+
+    x, calls = tf.fill([4, 3], me.rank + 1.0), both_ways(three)
+    for _ in range(2):  # After a join, all ranks are back.
+        for call in 2 * calls:
+            rows, doubled, part = call(x)
+            assert rows[:, 0].numpy().tolist() == 4 * [1] + 4 * [2]
+            np.testing.assert_array_equal(doubled, 2 * rows)
+            np.testing.assert_array_equal(part, np.full([2, 3], 3))
+        for call in 2 * calls if me.rank == 0 else ():
+            rows, doubled, part = call(x)
+            np.testing.assert_array_equal([rows, doubled], [x, 2 * x])
+            np.testing.assert_array_equal(part, x[:2])
+        hvd.join()
+
+
+@on_ranks(on(("tensorflow",), [Job(2, "world")]))
+def test_horovod_gathers_in_a_graph_also_for_a_rank_that_needs_no_result(me: Rank) -> None:
+    @tf.function
+    def gather(x):
+        gathered = [hvd.allgather(x + i) for i in range(5)]
+        return x if me.rank else tf.add_n(gathered)
+
+    operations, submitted = session.current().operations, []
+    operations.on_submit = lambda: submitted.append(1)
+    assert gather(tf.fill([1], me.rank)).numpy().tolist() == ([1] if me.rank else [10, 15])
+    assert len(submitted) == 1
+
+
 @on_ranks([PAIRS[0]])
 def test_process_sets_are_for_scope_world(me: Rank) -> None:
     some = hvd.ProcessSet([0, 1])

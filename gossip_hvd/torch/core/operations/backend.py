@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import time
-from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import cache, lru_cache
 from importlib import import_module
@@ -46,16 +45,19 @@ class _Backend:
 horovod: Any = _Backend()
 
 
-class Pending(ABC):
-    """The handle of an operation that has started; for ``poll`` and ``synchronize``."""
+class Pending:
+    """The handle of an operation that has started; for ``poll`` and ``synchronize``.
 
-    @abstractmethod
+    It is no ``ABC``, whose ``isinstance`` would cost every call a further half microsecond.
+    """
+
     def poll(self) -> bool:
         """Return whether ``synchronize`` returns without waiting."""
+        raise NotImplementedError
 
-    @abstractmethod
     def synchronize(self) -> Any:
         """Wait and return the result; a second call returns None, as with Horovod."""
+        raise NotImplementedError
 
 
 @cache

@@ -10,7 +10,7 @@ rank knows the others' sizes, so they could not agree beforehand to do without H
 
 from __future__ import annotations
 
-from contextlib import nullcontext
+import os
 from typing import Any
 
 import horovod.torch as horovod
@@ -18,6 +18,7 @@ import torch
 from horovod.common.exceptions import HorovodInternalError
 
 from gossip_hvd.collectives import counting
+from gossip_hvd.collectives.named import Place
 from gossip_hvd.collectives.request import HOROVOD_REFUSAL
 from gossip_hvd.failures.waits import Facts, while_waiting
 from gossip_hvd.job import session
@@ -53,6 +54,9 @@ FUNCTIONS = {
 LONG_SPIN = 1.0
 """Seconds for which a script's own call waits without sleep, as it does under Horovod."""
 
+BRIEF_POLLS = 30
+"""Tests before a wait is announced. Of many operations, each ends just after the one before it."""
+
 _under_way: set[HorovodOperation] = set()
 
 
@@ -68,24 +72,25 @@ class HorovodOperation(Pending):
     _result: Any = None
     _error: HorovodInternalError | None = None
     _repeated: OwnOperation | None = None
+    _place: Place | None = None
 
     def __init__(self, current: Session, call: Call, members: Any) -> None:
-        is_global = members is horovod.global_process_set
-        self._place = current.operations.count_horovod_request() if is_global else None
-        if call.name is None:
+        name, operations = call.name, current.operations
+        if is_global := members is horovod.global_process_set:
+            self._place = operations.count_horovod_request()
+        if name is None:
             # Horovod's own numbers differ between ranks once one rank has made more calls.
-            number = -1 - members.process_set_id
-            call = call._replace(name=current.operations.next_name(call.kind, number))
-            name = f"{call.name}"
+            name = operations.next_name(call.kind, -1 - members.process_set_id)
+            call = Call(call.kind, call.tensors, name, *call[3:])
         elif is_global and call.kind in GATHERS:
             # Horovod would find the name in its cache, and gather from a rank that has joined.
-            name = current.operations.next_name(call.name, -1)
-        else:
-            name = call.name
+            name = operations.next_name(name, -1)
         self._call = call
-        # Horovod's thread cannot resize an output that was made in inference mode.
-        with torch.inference_mode(False) if torch.is_inference_mode_enabled() else nullcontext():
-            self._handle: int | None = _start(call, name, members)
+        if torch.is_inference_mode_enabled():  # Horovod's thread could not resize such an output.
+            with torch.inference_mode(False):
+                self._handle: int | None = _start(call, name, members)
+        else:
+            self._handle = _start(call, name, members)
         _under_way.add(self)
 
     def poll(self) -> bool:
@@ -98,23 +103,35 @@ class HorovodOperation(Pending):
         """See ``Pending``."""
         if self._handle is not None:
             if not horovod.poll(self._handle):
-                with timed_if_world(self._call.process_set):
-                    wait_until_done(self._handle, self._facts(), spin=LONG_SPIN)
+                self._wait(self._handle)
             self._collect()
+        result, self._result, call = self._result, None, self._call
+        if result is None:
+            return self._without_result()
+        results = result if type(result) is tuple else (result,)
+        if call.kind in GATHERS:
+            for one in results:
+                if one.numel() > counting.MOST:
+                    countable(one, f"the result of {call.kind}", call.name, rows=True)
+        return call.deliver(results)
+
+    def _wait(self, handle: int) -> None:
+        for _ in range(BRIEF_POLLS if len(_under_way) > 1 else 0):
+            os.sched_yield()
+            if horovod.poll(handle):
+                return
+        with timed_if_world(self._call.process_set):
+            wait_until_done(handle, self._facts(), spin=LONG_SPIN)
+
+    def _without_result(self) -> Any:
+        """Return the result of the repeated operation, or raise Horovod's error, once."""
         if self._repeated is not None:
             with while_waiting(_poll_all):  # Other ranks may wait for another refused one first.
                 return self._repeated.synchronize()
-        if (error := self._error) is not None:
-            self._error = None
+        error, self._error = self._error, None
+        if error is not None:
             raise error
-        result, self._result = self._result, None
-        if result is None:
-            return None
-        results = (result,) if isinstance(result, torch.Tensor) else result
-        if self._call.kind in GATHERS:
-            for one in results:
-                countable(one, f"the result of {self._call.kind}", self._call.name, rows=True)
-        return self._call.deliver(results)
+        return None
 
     def _collect(self) -> None:
         """Take the result of the complete operation, or repeat it if Horovod has refused it."""
@@ -145,17 +162,14 @@ def _poll_all() -> None:
 def _start(call: Call, name: str, members: Any) -> int:
     """Hand the tensors to Horovod; return its handle."""
     kind, tensors, _, _, grouped, inplace, details = call
-    sources = [staged_for_horovod(tensor, "op" in details) for tensor in tensors]
-    ranks = len(members.ranks)
-    may_overflow = kind in GATHERS and any(one.numel() * ranks > counting.MOST for one in sources)
-    if may_overflow and has_own_operations(call.process_set):
-        rank = session.current().world.rank
-        sources = [one.new_zeros(ranks, rank + 1, *[1] * (one.dim() - 1)) for one in sources]
-        details = {**details, "splits": None}
+    is_reducing, sources, largest = "op" in details, [], 0
+    for tensor in tensors:
+        sources.append(source := staged_for_horovod(tensor, is_reducing))
+        largest = max(largest, source.numel())
+    if largest * len(members.ranks) > counting.MOST:
+        sources, details = _within_limit(call, name, sources, len(members.ranks))
     function, first = FUNCTIONS[kind, grouped, inplace], sources if grouped else sources[0]
-    for source in sources:
-        countable(source, kind, name, rows=kind not in ("allreduce", "broadcast"))
-    if "op" in details:
+    if is_reducing:
         handle = function(
             first,
             name=name,
@@ -171,10 +185,24 @@ def _start(call: Call, name: str, members: Any) -> int:
         splits = on_supported_device(splits) if torch.is_tensor(splits) else splits
         handle = function(first, splits, name, members)
     else:
-        for source in sources:
-            counting.warn_before_gathering(f"{kind} {name!r}", source.numel(), ranks)
         handle = function(first, name, members)
     return int(handle)
+
+
+def _within_limit(
+    call: Call, name: str, sources: list[torch.Tensor], ranks: int
+) -> tuple[list[torch.Tensor], dict[str, Any]]:
+    """Return what Horovod gets of tensors that may have more elements than it counts."""
+    kind = call.kind
+    if kind in GATHERS and has_own_operations(call.process_set):
+        rank = session.current().world.rank
+        unequal = [one.new_zeros(ranks, rank + 1, *[1] * (one.dim() - 1)) for one in sources]
+        return unequal, {**call.details, "splits": None}
+    for source in sources:
+        countable(source, kind, name, rows=kind not in ("allreduce", "broadcast"))
+        if kind == "allgather":
+            counting.warn_before_gathering(f"{kind} {name!r}", source.numel(), ranks)
+    return sources, call.details
 
 
 def _root_in(members: Any, call: Call) -> int:

@@ -59,8 +59,9 @@ class Call(NamedTuple):
             received = results[1].to(splits.device) if torch.is_tensor(splits) else results[1]
             return restored(results[0], self.tensors[0]), received
         convert = _write_back if self.inplace else restored
-        outputs = tuple(map(convert, results, self.tensors))
-        return outputs if self.grouped else outputs[0]
+        if self.grouped:
+            return tuple(map(convert, results, self.tensors))
+        return convert(results[0], self.tensors[0])
 
 
 def _write_back(result: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:

@@ -53,6 +53,7 @@ class Launched:
             one rank has none.
         members: whose gradients it reduces.
         prepared: of each, what is reduced in place and how it was compressed; none without handles.
+        flat: their gradients as one tensor, if that alone is prepared and reduced.
         collected: whether its results are in ``grad``.
         streams: of its GPU, if the side stream has these results, and not the program's; or None.
         error: what it has raised during backward.
@@ -61,6 +62,7 @@ class Launched:
     handles: tuple[Any, ...]
     members: list[Named]
     prepared: list[tuple[torch.Tensor, Any]]
+    flat: torch.Tensor | None = None
     collected: bool = False
     streams: Streams | None = None
     error: Exception | None = None

@@ -40,6 +40,7 @@ from gossip_hvd.torch.core.operations.backend import horovod as hvd
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor, local
 from gossip_hvd.torch.core.reduction import privacy, sparse
 from gossip_hvd.torch.core.reduction.final_gradients import FinalGradients, changed_while_reduced
+from gossip_hvd.torch.core.reduction.flat import are_many_and_small, copy_from_flat, flatten
 from gossip_hvd.torch.core.reduction.gradients import (
     BUCKET,
     AveragedGradients,
@@ -602,12 +603,20 @@ class NodeReduction:
         for some, tensors in parts:
             launched = Launched((), some, [])
             if (ranks := self._set_of(some[0][1])) is not None:
+                if self._may_flatten(bundle, tensors):
+                    launched.flat = flatten(tensors)
+                    tensors = [launched.flat]
                 launched.prepared = [*map(self._prepare, some, tensors)]
                 launched.handles = self._begin(some, launched.prepared, ranks)
             elif self._has_own_compressor and not (tensors[0].is_sparse or self._following):
                 launched.prepared = [*map(self._prepare, some, tensors)]  # the mean of one rank
             bundle.launched.append(launched)
             self._under_way.append(launched)
+
+    def _may_flatten(self, bundle: Bundle, gradients: Sequence[torch.Tensor]) -> bool:
+        """Return whether these gradients travel between all ranks as one tensor."""
+        is_plain = self._host is not None and not (bundle.asked or self._has_own_compressor)
+        return is_plain and are_many_and_small(gradients)
 
     @in_range(REDUCE)
     def _begin(
@@ -690,6 +699,9 @@ class NodeReduction:
         launched.collected = True
         results = self._wait(launched)
         self._require_unchanged(launched)
+        if launched.flat is not None:
+            self._unflatten(launched, launched.flat)
+            return
         copies = []
         for (_, parameter), (tensor, context) in zip(
             launched.members, launched.prepared, strict=False
@@ -716,6 +728,18 @@ class NodeReduction:
             if parameter.grad is not None and not parameter.grad.is_sparse:
                 parameter.grad = parameter.grad.to_sparse(self._sparse[id(parameter)])
         self._final.accept(launched.members if launched.prepared else rows)
+
+    def _unflatten(self, launched: Launched, flat: torch.Tensor) -> None:
+        """Put the result of a flat tensor into ``grad``, except where fp16 was too narrow."""
+        (tensor, context), skipped = launched.prepared[0], self._not_in_fp16
+        self._decompress(
+            [(tensor, context, torch.view_as_real(flat) if flat.is_complex() else flat)]
+        )
+        parameters = [p for _, p in launched.members]
+        copy_from_flat(
+            flat, [p.grad for p in parameters], [id(p) not in skipped for p in parameters]
+        )
+        self._final.accept(launched.members)
 
     def _decompress(self, copies: Sequence[tuple[torch.Tensor, Any, torch.Tensor]]) -> None:
         """Decompress each reduced tensor, with its context, into its gradient."""

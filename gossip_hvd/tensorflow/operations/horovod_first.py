@@ -1,0 +1,153 @@
+"""Lets Horovod carry out a broadcast, gather or scatter over all ranks, unless it cannot.
+
+It cannot while a rank is in ``join``, or if the result has more elements than it counts. This
+library then does the work. Outside a graph, Horovod's refusal tells all ranks so. A graph cannot
+catch an error, so there the ranks first count themselves, once in each run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+import tensorflow as tf
+
+from gossip_hvd.collectives import counting
+from gossip_hvd.job import session
+from gossip_hvd.tensorflow.operations.dispatch import (
+    FEW,
+    HOROVODS_DTYPES,
+    blocking_call,
+    checks_sizes,
+    dtypes_of,
+    has_gpu_operations,
+    horovod_answers,
+    traced_name,
+    unless_refused,
+)
+
+ByHorovod = Callable[[Sequence[Any]], list[Any]]
+ByLibrary = Callable[..., list[Any]]
+"""Also takes the argument ``after`` of ``world_operation``."""
+
+ATTRIBUTE = "_gossip_hvd_roll_call"
+"""Of a graph that has a ``RollCall``."""
+
+
+class LastDimensions(dict[str, int]):
+    """By the kind of an operation, the number of dimensions that Horovod was last given."""
+
+
+def horovod_first(
+    kind: str,
+    name: str | None,
+    process_set: Any,
+    tensors: Sequence[Any],
+    by_horovod: ByHorovod,
+    by_library: ByLibrary,
+) -> list[Any]:
+    """Return the results of an operation, which is no all-reduce; both ways give the same ones."""
+    if horovod_answers(process_set, tensors):
+        return by_horovod(tensors)
+    current, dtypes = session.current(), {*dtypes_of(tensors)}
+    if current.scope == "node" or has_gpu_operations() or not dtypes <= {*HOROVODS_DTYPES}:
+        return by_library(tensors)
+    # Horovod chooses the names of a group itself, and cannot divide a scalar into rows.
+    is_group = len(tensors) > 1 and (kind == "reducescatter" or tf.executing_eagerly())
+    lacks_rows = kind != "broadcast" and any(tensor.shape.rank == 0 for tensor in tensors)
+    if is_group or lacks_rows or current.world.size == 1:
+        return by_library(tensors)
+    if not tf.executing_eagerly():
+        return _in_graph(name or traced_name(f"{kind}.ranks"), tensors, by_horovod, by_library)
+    if kind != "broadcast":
+        return _gather_now(kind, tensors[0], by_horovod, by_library)
+    if not FEW < tensors[0].shape.num_elements() <= counting.MOST:
+        return by_library(tensors)
+    return unless_refused(kind, tensors, lambda: by_horovod(tensors), lambda: by_library(tensors))
+
+
+def _gather_now(kind: str, tensor: Any, by_horovod: ByHorovod, by_library: ByLibrary) -> list[Any]:
+    """Gather or scatter outside a graph, where all operations of a kind have one name.
+
+    Horovod would find that name in its cache, and wait for the rows of a rank that has joined. So
+    each tensor gets further dimensions of length 1, until it has another number than the last one.
+    No rank knows the others' sizes; one with too large a tensor provokes a refusal.
+    """
+    current, shape = session.current(), tensor.shape.as_list()
+    last, world = current.service(LastDimensions), current.world
+    padding = [1, 1] if last.get(kind) == len(shape) + 1 else [1]
+    last[kind] = len(shape) + len(padding)
+
+    def attempt() -> list[Any]:
+        if tensor.shape.num_elements() * world.size > counting.MOST:
+            return by_horovod([tf.zeros([shape[0], world.rank + 2, 0])])
+        rows, *others = by_horovod([tf.raw_ops.Reshape(tensor=tensor, shape=shape + padding)])
+        return [tf.raw_ops.Reshape(tensor=rows, shape=[rows.shape[0], *shape[1:]]), *others]
+
+    def repeat() -> list[Any]:
+        del last[kind]  # A rank that has been in ``join`` has counted differently.
+        return by_library([tensor])
+
+    return unless_refused(kind, [tensor], attempt, repeat)
+
+
+@dataclass
+class RollCall:
+    """Finds out in each run of a graph whether Horovod can carry out its operations.
+
+    Attributes:
+        names: of these operations. The smallest names the roll call, since the order of tracing
+            may differ between ranks.
+        largest: the most elements that one of their tensors is known to have.
+        is_possible: the answer, a boolean tensor.
+        last: the results of the latest operation.
+    """
+
+    names: list[str] = field(default_factory=list)
+    largest: int = 0
+    is_possible: Any = None
+    last: Sequence[Any] = ()
+
+    def trace(self, tensors: Sequence[Any]) -> None:
+        """Add it to the graph; it waits for these tensors, since the data may end before."""
+        count = blocking_call()
+
+        def call(*arrays: Any) -> np.bool_:
+            ranks = session.current().world.size
+            fits = max(self.largest, *map(np.size, arrays)) * ranks <= counting.MOST
+            vote, name = np.array([fits], np.int32), f"{min(self.names)}.ranks"
+            return np.bool_(count("allreduce", [vote], name, {"op": "sum"})[0] == ranks)
+
+        with tf.device("/cpu:0"):
+            answer = tf.numpy_function(call, tensors, tf.bool, stateful=True)
+        self.is_possible = tf.reshape(answer, [])
+
+
+def _in_graph(
+    name: str, tensors: Sequence[Any], by_horovod: ByHorovod, by_library: ByLibrary
+) -> list[Any]:
+    """Trace both ways. Neither has state, so Horovod gets all operations of a graph at once."""
+    graph = tf.compat.v1.get_default_graph()
+    roll_call: RollCall = getattr(graph, ATTRIBUTE, None) or RollCall()
+    setattr(graph, ATTRIBUTE, roll_call)
+    roll_call.names.append(name)
+    roll_call.largest = max(roll_call.largest, *(x.shape.num_elements() or 0 for x in tensors))
+    if roll_call.is_possible is None:
+        roll_call.trace(tensors)
+    is_possible, before, token = roll_call.is_possible, roll_call.last, checks_sizes.set(False)
+    try:
+        found = tf.cond(
+            is_possible, lambda: by_horovod(tensors), lambda: by_library(tensors, after=before)
+        )
+    finally:
+        checks_sizes.reset(token)
+    roll_call.last = results = [*tf.nest.flatten(found)]
+    fits = True
+    if any(tensor.shape.num_elements() is None for tensor in tensors):
+        largest = tf.reduce_max([tf.size(one, tf.int64) for one in (*tensors, *results)])
+        fits = ~is_possible | (largest <= counting.MOST)
+    with tf.control_dependencies(results):  # Other ranks need this one, even if it needs no result.
+        tf.raw_ops.Assert(condition=fits, data=[counting.too_many(repr(name), "too many")])
+    return results
