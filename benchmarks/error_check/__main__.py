@@ -1,7 +1,6 @@
 """Prints each quantized all-reduce's loss beside the check's verdict on it, for small jobs.
 
-python -m benchmarks.error_check            # the jobs that the check was not tuned to
-python -m benchmarks.error_check --tuned    # those by which its limits were set
+python -m benchmarks.error_check
 """
 
 from __future__ import annotations
@@ -13,43 +12,53 @@ from statistics import geometric_mean
 
 import torch
 
-from benchmarks.error_check.kinds import OTHERS, TUNED, Job
-from benchmarks.error_check.training import Run, train
-from gossip_hvd.adapter.checks.quantization_error import FOR_A_FINDING, FOR_A_PROOF, WINDOW
-from gossip_hvd.compression.codec import Codec
-from gossip_hvd.methods import RoundedAllReduce
-from gossip_hvd.tuning.config import ALL_REDUCES
-from gossip_hvd.tuning.quantization_error import LIMIT, PROOF, GradientSamples
+from benchmarks.error_check.averaging import QUANTIZED, Averaging
+from benchmarks.error_check.kinds import JOBS, Job
+from gossip_hvd.tuning.config import EXACT
+from gossip_hvd.tuning.quantization_error import LIMIT
 
-SEEDS = (1, 2)
-CODECS = {
-    name: row.method.codecs
-    for name, row in ALL_REDUCES.items()
-    if isinstance(row.method, RoundedAllReduce)
-}
+NODES, ROWS, STEPS, SEEDS = 4, 32, 300, (1, 2)
 
 
-def verdict(run: Run, codecs: tuple[Codec, Codec]) -> str:
-    """Return what a job with these samples decides, and the largest excess that it sees."""
-    ends = FOR_A_PROOF, *range(FOR_A_FINDING, len(run.samples) + 1)
-    excesses = [
-        GradientSamples(run.samples[:end][-WINDOW:], is_linear=run.is_linear).excess(*codecs)
-        for end in ends
-    ]
-    first_finding = next((i for i, one in enumerate(excesses) if i and one > LIMIT), None)
-    was_used = any(one < PROOF for one in excesses[:first_finding])
-    word = "refused" if not was_used else "used" if first_finding is None else "left"
-    return f"{word}, {max(excesses[1:]):.2f}"
+def train(kind: Callable[[], Job], name: str, seed: int) -> tuple[float, Averaging]:
+    """Return the test loss of a run whose rate falls to zero in its second half.
+
+    Its all-reduce has this name; without one, the check chooses.
+    """
+    torch.manual_seed(seed)
+    job = kind()
+    parameters = [*job.model.parameters()]
+    optimizer = job.optimizer(parameters)
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda t: min(1, 2 - 2 * t / STEPS))
+    is_linear = isinstance(optimizer, torch.optim.SGD)
+    averaging = Averaging(parameters, NODES, is_linear=is_linear, fixed=name)
+    for _ in range(STEPS):
+        for node in range(NODES):
+            averaging.add(node, job.loss(ROWS))
+        averaging.average()
+        optimizer.step()
+        schedule.step()
+    torch.manual_seed(-1 - seed)
+    with torch.no_grad():
+        return job.loss(8192).item(), averaging
+
+
+def verdict(averaging: Averaging, name: str) -> str:
+    """Return what the check has said of an all-reduce, and the largest excess that it has seen."""
+    if not name:
+        return averaging.choices[-1]
+    excess, step = averaging.excesses[name], averaging.fits_from.get(name)
+    word = "refused" if excess > LIMIT else "never" if step is None else f"from step {step}"
+    return f"{word}, {excess:.2f}"
 
 
 def cells(kind: Callable[[], Job]) -> list[str]:
     """Return for each all-reduce its loss as a multiple of the exact one's, and its verdict."""
     torch.set_num_threads(1)
-    exact, found = geometric_mean(train(kind, None, seed).loss for seed in SEEDS), []
-    for codecs in CODECS.values():
-        runs = [train(kind, codecs[0], seed) for seed in SEEDS]
-        loss = geometric_mean(run.loss for run in runs)
-        found.append(f"{loss / exact:.2f} ({verdict(runs[0], codecs)})")
+    exact, found = geometric_mean(train(kind, EXACT, seed)[0] for seed in SEEDS), []
+    for name in (*QUANTIZED, ""):
+        losses, runs = zip(*(train(kind, name, seed) for seed in SEEDS), strict=True)
+        found.append(f"{geometric_mean(losses) / exact:.2f} ({verdict(runs[0], name)})")
     return [f"{exact:.2g}", *found]
 
 
@@ -60,11 +69,10 @@ def main() -> None:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--tuned", action="store_true")
-    kinds = TUNED if parser.parse_args().tuned else OTHERS
-    print("job", "exact loss", *CODECS, sep=" | ")
+    parser.parse_args()
+    print("job", "exact loss", *QUANTIZED, "the job's choice", sep=" | ")
     with ProcessPoolExecutor() as pool:
-        for name, row in zip(kinds, pool.map(cells, kinds.values()), strict=True):
+        for name, row in zip(JOBS, pool.map(cells, JOBS.values()), strict=True):
             print(name, *row, sep=" | ", flush=True)
 
 

@@ -107,7 +107,7 @@ def autoencoder() -> Job:
     return Job(model, loss)
 
 
-TUNED: dict[str, Callable[[], Job]] = {
+JOBS: dict[str, Callable[[], Job]] = {
     "linear fit, noisy labels": partial(linear_fit, 1, 0.3),
     "the same, some features × 30": partial(linear_fit, 30, 0.3),
     "the same, × 300": partial(linear_fit, 300, 0.3),
@@ -115,10 +115,6 @@ TUNED: dict[str, Callable[[], Job]] = {
     "perceptron, noisy labels": partial(perceptron, 1, 0.1),
     "the same, one feature × 300": partial(perceptron, 300, 0.1),
     "language model": language_model,
-}
-"""The jobs by which the check's limits were set."""
-
-OTHERS: dict[str, Callable[[], Job]] = {
     "linear fit without noise": partial(linear_fit, 1, 0),
     "the same, some features × 100": partial(linear_fit, 100, 0),
     "perceptron without noise": partial(perceptron, 1, 0),
@@ -127,3 +123,4 @@ OTHERS: dict[str, Callable[[], Job]] = {
     "images, batch norm, SGD": images,
     "autoencoder": autoencoder,
 }
+"""The jobs by which the check's limits were set; those of ``benchmarks.kinds`` were not."""

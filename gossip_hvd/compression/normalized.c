@@ -11,6 +11,7 @@
 #define OCTAVE (1 << 7)
 #define RANGE (14 * OCTAVE)
 #define FIRST_RANGE (10 * OCTAVE)
+#define EVEN_RANGE (3 * OCTAVE)
 #define EMPTY (2 * OCTAVE)
 #define SPIKE (4 * OCTAVE)
 #define WEIGHT (1.f / 16)
@@ -188,7 +189,9 @@ FAST void gossip_normalized_learn(Encode *encode, Decode *decode, int bits, uint
         find_largest(means, top);
         for (long b = start; b < stop; b++) {
             if (largest[b] >= INFINITE) continue;
-            int32_t lowest = top[b] - (before[b] > EMPTY ? RANGE : FIRST_RANGE);
+            int32_t range = before[b] > EMPTY ? RANGE : FIRST_RANGE, nonzero = 0;
+            if (before[b] < EMPTY) FOR(k, BLOCK) nonzero += sizes[BLOCK * b + k] != 0;
+            int32_t lowest = top[b] - (2 * nonzero >= BLOCK ? EVEN_RANGE : range);
             int32_t highest = largest[b] < SMALLEST ? EMPTY : before[b] == EMPTY ? lowest : top[b];
             FOR(k, BLOCK) {
                 long i = BLOCK * b + k;

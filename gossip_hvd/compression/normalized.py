@@ -8,9 +8,11 @@ mean square v of each value, and nothing more has to travel:
     v ← v + (g² − v) / 16 ,   and at least 2⁻¹⁴ max v
 
 Only the ratios within a block matter. At first v = 0 and u = 1, so values are quantized as they
-are. The first mean says little about the small ones, which begin at 2⁻¹⁰ of the largest v. A spike
-is scaled down to max g² = 16 max v for this update, or it would be all that v remembers. A mean
-that is not finite changes nothing.
+are. The first mean says little about the small ones, which begin at 2⁻¹⁰ of the largest v. If it
+has half of a block's values, the others are small by chance, and begin at 2⁻³. Their next gradients
+would otherwise seem huge, and Adam would keep the error that they cause in their neighbours. A
+spike is scaled down to max g² = 16 max v for this update, or it would be all that v remembers. A
+mean that is not finite changes nothing.
 
 The few gradients of a rare row would give so noisy a v that it triples the error. So a mean that is
 zero in the whole block erases its history, and the next one gives all its values the same small v.
@@ -47,6 +49,9 @@ OCTAVE = 1 << 7
 
 RANGE, FIRST_RANGE, SPIKE = 14 * OCTAVE, 10 * OCTAVE, 4 * OCTAVE
 """The most by which two v of a block differ, at all and at first, and by which g² exceeds them."""
+
+EVEN_RANGE = 3 * OCTAVE
+"""In place of ``FIRST_RANGE``, if half of the values of a block's first mean are not zero."""
 
 EMPTY = 2 * OCTAVE
 """The v of a block whose last mean was zero; it is below all others."""
@@ -229,7 +234,9 @@ def _updated(old: Array, sizes: Array) -> Array:
     squares = (bits - excess).clip(np.float32(SMALLEST**2).view(np.int32)).view(np.float32)
     means = (old << 16).view(np.float32) * np.float32(1 - WEIGHT) + squares * np.float32(WEIGHT)
     new = stored_squares(means).astype(np.int32)
-    floors: Array = new.max(axis=1, keepdims=True) - np.where(top > EMPTY, RANGE, FIRST_RANGE)
+    is_even = (top < EMPTY) & (2 * np.count_nonzero(sizes, 1, keepdims=True) >= sizes.shape[1])
+    ranges = np.where(top > EMPTY, RANGE, np.where(is_even, EVEN_RANGE, FIRST_RANGE))
+    floors: Array = new.max(axis=1, keepdims=True) - ranges
     return np.where(top == EMPTY, floors, new.clip(floors))
 
 

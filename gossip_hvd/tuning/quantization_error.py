@@ -14,6 +14,12 @@ A normalized codec begins without a running RMS, so its first step has the error
 Adam's second moment keeps that error for hundreds of steps, in which the small values then learn
 more slowly. So a part of it counts too.
 
+An error also adds to Adam's second moment, and so shortens its steps. That costs nothing once the
+noise limits the loss. It does while the mean gradient stands out of the noise, which in a fit
+without noisy labels is the whole run. So a codec must also wait until its *slowdown* is small:
+
+    mean (error² / RMS²) · min(1/2, signal) ,      signal = 1 − Σ w noise / Σ w (exact mean)²
+
 Samples are whole blocks of neighbouring values, with the axes step, node, tensor and value.
 """
 
@@ -34,12 +40,23 @@ LIMIT, PROOF = 0.5, 0.4
 """An excess above the first has cost accuracy in the jobs of ``benchmarks.error_check``. One below
 the second shows that a codec fits."""
 
+SLOWDOWN = 0.025
+"""A codec fits only below this. Five levels then wait for a signal of about a quarter."""
+
+RECENT = 3
+"""The signal is that of so many of the latest sampled steps."""
+
 LEAST_NOISE = 1 / 3
 """The noise counts as at least this part of RMS². Where the nodes nearly agree, an error that is
 small against the gradient itself has cost little, and it shrinks as the gradient does."""
 
 LARGEST_SHARE = 16.0
-"""The most that one value counts, in units of its RMS²: by then it hardly learns at all."""
+"""The most error² that one value can have, in units of its RMS²: by then it hardly learns at all.
+Of such a share s it counts log(1 + s), so that a few dying units do not outweigh their tensor."""
+
+WINDOW, HISTORY = 8, 32
+"""The errors are those of so many of the latest sampled steps; the RMS also remembers earlier ones,
+as Adam does."""
 
 FIRST_STEP = 1 / 64
 """The weight of the error that a normalized codec has in its first step."""
@@ -60,7 +77,7 @@ class GradientSamples:
     """The same values of all nodes' gradients in some steps.
 
     Args:
-        samples: all finite.
+        samples: all finite, and of at most ``HISTORY`` steps.
         is_linear: whether the optimizer's step is proportional to the gradient.
     """
 
@@ -70,6 +87,7 @@ class GradientSamples:
             [np.median(abs(one[one != 0])) if one.any() else 1 for one in samples]
         )
         gradients = np.ldexp(samples, -exponents[:, None, None, None])
+        remembered, gradients = np.mean(gradients.mean(axis=1) ** 2, axis=0), gradients[-WINDOW:]
         (steps, nodes, *_), mean = gradients.shape, gradients.mean(axis=1, keepdims=True)
         noise = (gradients - mean).var(axis=0, ddof=1).sum(axis=0) / nodes / (nodes - 1)
         squares = np.maximum(np.mean(mean**2, axis=(0, 1)), noise)
@@ -78,8 +96,10 @@ class GradientSamples:
         self._squares = squares = np.where(is_rare, _block_means(squares), squares)
         tolerated = np.maximum(np.where(is_rare, _block_means(noise), noise), LEAST_NOISE * squares)
         self._is_counted = (seen > 0) & (np.count_nonzero(seen, axis=1) >= FEWEST_VALUES)[:, None]
-        self._units = np.where(self._is_counted & (not is_linear), squares, 1.0)
+        self._units = np.where(self._is_counted & (not is_linear), squares.clip(remembered), 1.0)
         self._tolerated, self._is_linear = self._is_counted * tolerated / self._units, is_linear
+        self._signal = _signal(gradients, self._is_counted)
+        self._shares: dict[tuple[Codec, Codec], Array] = {}
         self._gradients = np.tile(gradients, (math.ceil(ROUNDINGS / steps / nodes), 1, 1, 1))
         self._mean = self._gradients.mean(axis=1, keepdims=True)
 
@@ -87,15 +107,32 @@ class GradientSamples:
         """Return that of the codecs for gradients and for their mean; NaN if nothing is known."""
         if not self._is_counted.any():
             return math.nan
-        blocks = self._mean.reshape(len(self._mean), len(self._squares), -1, BLOCK)
-        has_history = blocks.any(axis=3).all(axis=0).repeat(BLOCK, axis=1)  # as in ``Normalized``
-        error = self._error(there, back, has_history * self._squares)
-        if isinstance(there, Normalized) and not self._is_linear:
-            error += FIRST_STEP * self._error(there, back, 0 * self._squares)
-        shares = error if self._is_linear else np.minimum(error / self._units, LARGEST_SHARE)
         counted = self._is_counted.any(axis=1)
-        errors = (self._is_counted * shares).sum(axis=1)[counted]
+        errors = (self._is_counted * self._weighted_error(there, back)).sum(axis=1)[counted]
         return float(np.max(errors / self._tolerated.sum(axis=1)[counted]))
+
+    def slowdown(self, there: Codec, back: Codec) -> float:
+        """Return that of the codecs; 0 for an optimizer that divides by no second moment."""
+        if self._is_linear or not self._is_counted.any():
+            return 0.0
+        errors = self._weighted_error(there, back)[self._is_counted]
+        return float(errors.clip(max=1).mean() * min(0.5, self._signal))
+
+    def fits(self, there: Codec, back: Codec) -> bool:
+        """Return whether these samples show that the codecs cost no accuracy."""
+        return self.excess(there, back) < PROOF and self.slowdown(there, back) < SLOWDOWN
+
+    def _weighted_error(self, there: Codec, back: Codec) -> Array:
+        """Return w (quantized mean − exact mean)² of each value."""
+        if (there, back) not in self._shares:
+            blocks = self._mean.reshape(len(self._mean), len(self._squares), -1, BLOCK)
+            has_history = blocks.any(axis=3).all(axis=0).repeat(BLOCK, axis=1)  # see ``Normalized``
+            error = self._error(there, back, has_history * self._squares)
+            if isinstance(there, Normalized) and not self._is_linear:
+                error += FIRST_STEP * self._error(there, back, 0 * self._squares)
+            shares = np.log1p(np.minimum(error / self._units, LARGEST_SHARE))
+            self._shares[there, back] = error if self._is_linear else shares
+        return self._shares[there, back]
 
     def _error(self, there: Codec, back: Codec, squares: Array) -> Array:
         """Return the mean squared error of each value, given the running mean squares."""
@@ -104,6 +141,19 @@ class GradientSamples:
         result = _quantized(back, received.mean(axis=1, keepdims=True), squares)
         error: Array = np.mean((result - self._mean) ** 2, axis=(0, 1))
         return error
+
+
+def _signal(gradients: Array, is_counted: Array) -> float:
+    """Return the part of the latest mean gradients' squares that is not the batches' noise."""
+    steps, nodes, *_ = gradients.shape
+    mean = gradients.mean(axis=1, keepdims=True)
+    deviations = gradients - mean
+    deviations -= deviations.mean(axis=0)
+    noise = (deviations[-RECENT:] ** 2).sum(axis=(0, 1)) / nodes / (nodes - 1) * steps / (steps - 1)
+    squares, sizes = (mean[-RECENT:] ** 2).sum(axis=(0, 1)), (gradients**2).sum(axis=(0, 1))
+    weights = np.divide(is_counted, sizes, out=np.zeros_like(sizes), where=sizes > 0)
+    total = np.sum(weights * squares)
+    return max(0.0, float(1 - np.sum(weights * noise) / total)) if total else 0.0
 
 
 def _quantized(codec: Codec, values: Array, squares: Array) -> Array:

@@ -150,6 +150,12 @@ def test_small_values_are_as_accurate_as_large_ones_whatever_came_before(method,
     assert error(simulation, 124) < 1
 
 
+def test_values_that_are_small_by_chance_in_the_first_mean_cause_no_error_later():
+    simulation, even = VectorSimulation(EVEN, FOUR_BITS, layout_of()), np.ones(SIZE)
+    first, *later = (error(simulation, step, even) for step in range(4))
+    assert max(later) < 3 * first
+
+
 def test_rare_rows_are_quantized_about_as_well_as_without_it():
     def mean_error(method):
         simulation, random = VectorSimulation(EVEN, method, layout_of()), np.random.default_rng(0)

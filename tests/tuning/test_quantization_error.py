@@ -53,8 +53,8 @@ def test_candidates_rank_as_their_losses_do_where_features_are_300_times_the_oth
     excesses = [
         samples.excess(*METHODS[name].codecs) for name in ("levels", "normalized", "7", "4")
     ]
-    assert excesses == sorted(excesses)
-    assert excesses[1] > 2 * LIMIT
+    assert excesses[0] < excesses[1] < min(excesses[2:])
+    assert excesses[1] > LIMIT
 
 
 def test_what_persists_of_a_nodes_deviation_is_no_noise():
@@ -85,3 +85,29 @@ def test_the_range_of_fp16(sizes, is_linear, words):
     found = why_not_fp16(noise() * np.array(sizes)[:, None], SIZES, 8, is_linear=is_linear)
     assert words in found
     assert bool(found) == bool(words)
+
+
+@pytest.mark.parametrize("nodes", [2, 8])
+def test_five_levels_wait_under_adam_until_the_noise_limits_the_loss(nodes):
+    def fitting(gradients, *, is_linear=False):
+        samples = GradientSamples(gradients, is_linear=is_linear)
+        return {
+            name for name in ("7", "normalized", "levels") if samples.fits(*METHODS[name].codecs)
+        }
+
+    noisy, signal = noise(shape=(8, nodes, 2, 256)), noise(1, (8, 1, 2, 256))
+    assert fitting(noisy + signal) == {"7", "normalized"}
+    assert (
+        fitting(noisy + signal, is_linear=True) == fitting(noisy) == {"7", "normalized", "levels"}
+    )
+    signal[5:] = 0
+    assert "levels" in fitting(noisy + signal)
+
+
+def test_a_few_dying_units_do_not_rule_out_a_codec():
+    gradients = noise(shape=(16, 8, 2, 256))
+    gradients[..., ::16] *= 1e-3
+    assert "7" not in too_coarse(gradients[:8])
+    gradients[8:, ..., 1::3] *= 1e-3  # Adam remembers their earlier gradients.
+    assert "7" in too_coarse(gradients[8:])
+    assert "7" not in too_coarse(gradients)

@@ -21,9 +21,15 @@ from gossip_hvd.adapter.sampling.samples import Floats, GradientBlocks
 from gossip_hvd.methods import RoundedAllReduce
 from gossip_hvd.tuning.config import ALL_REDUCES, HOST_FP16, LOSSY
 from gossip_hvd.tuning.findings import QUANTIZATION_ERROR, Finding
-from gossip_hvd.tuning.quantization_error import LIMIT, PROOF, GradientSamples, why_not_fp16
+from gossip_hvd.tuning.quantization_error import (
+    HISTORY,
+    LIMIT,
+    WINDOW,
+    GradientSamples,
+    why_not_fp16,
+)
 
-FOR_A_PROOF, FOR_A_FINDING, WINDOW = 3, 6, 8
+FOR_A_PROOF, FOR_A_FINDING = 3, 6
 """A verdict is from the latest sampled steps. So many show that bits suffice, and that not."""
 
 MOST_STEPS = 64
@@ -49,7 +55,7 @@ class QuantizationError(Check):
         self._too_coarse: list[str] = []
         self._fitting: set[str] = set()
         self._sent, self._has_values = 0, False
-        self._window: deque[Floats] = deque(maxlen=WINDOW)
+        self._window: deque[Floats] = deque(maxlen=HISTORY)
         self._incomplete: dict[int, dict[int, Floats]] = {}  # by round and node
         self._sizes: tuple[int, ...] = ()
         # Without it, method="auto" would choose bits blindly.
@@ -104,10 +110,12 @@ class QuantizationError(Check):
         samples = GradientSamples(window, is_linear=is_linear)
         left = {k: m for k, m in self._candidates.items() if k not in self._too_coarse}
         excesses = {name: samples.excess(*method.codecs) for name, method in left.items()}
-        fitting = {name for name in excesses if excesses[name] < PROOF}
+        fitting = {name for name, method in left.items() if samples.fits(*method.codecs)}
         if self.sampler.chooses_method and HOST_FP16 not in self._too_coarse and window.any():
             ranks = self.sampler.session.world.size
-            if not (reason := why_not_fp16(window, self._sizes, ranks, is_linear=is_linear)):
+            if not (
+                reason := why_not_fp16(window[-WINDOW:], self._sizes, ranks, is_linear=is_linear)
+            ):
                 fitting.add(HOST_FP16)
             elif is_certain:
                 self._report([HOST_FP16], reason)

@@ -699,9 +699,12 @@ class NodeReduction:
         launched.collected = True
         results = self._wait(launched)
         self._require_unchanged(launched)
-        if launched.flat is not None:
+        if launched.flat is None:
+            self._take_results(launched, results)
+        else:
             self._unflatten(launched, launched.flat)
-            return
+
+    def _take_results(self, launched: Launched, results: list[Any]) -> None:
         copies = []
         for (_, parameter), (tensor, context) in zip(
             launched.members, launched.prepared, strict=False
