@@ -4,95 +4,87 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from benchmarks.papers.cases import Case, Runs, finals
-from benchmarks.papers.entrants import AUTO_METHOD, BARE, REPLAYED
+from benchmarks.papers.cases import Case, Runs
+from benchmarks.papers.entrants import DEFAULT
 from benchmarks.race.saving import RESULTS
 
 SAVED = RESULTS / "kinds" / "runs.jsonl"
 
 SEEDS = 1, 2, 3
-STEPS = 150
-LENGTHS = STEPS, 180, 270
-"""The steps of the replayed runs; each is made only if the one before misses Horovod's loss."""
+MORE_SEEDS = {"fit": range(1, 9), "autoencoder": range(1, 9)}
+"""For the short runs on ``NODES`` of the kinds whose loss varies by more than the limits."""
+
+SHORT, LONG = 300, 1500
+SHORTER = 1200
+"""Horovod's loss after so many steps says what a further step is worth in a long run."""
+
+LIMITS = {SHORT: 5.0, LONG: 3.0}
+"""By the steps of a run, the per cent by which its loss may exceed Horovod's."""
+
+NODES, OTHER_NODES = 8, (2, 4, 16)
 
 SLEEP, TRANSFER_OVER_COMPUTE = 0.2, 5
-HOROVOD, HOROVOD_FP16 = "Horovod", "Horovod, fp16"
+HOROVOD, HOROVOD_FP16, GOSSIP = "Horovod", "Horovod, fp16", "gossip"
 
-FOUR_BITS, FIVE_LEVELS = "recipe='accurate', bits=4", "recipe='accurate', levels=5"
-BARE_CODECS = {
-    FOUR_BITS: "scaled4",
-    f"{FOUR_BITS}, normalize=True": "normalized4",
-    FIVE_LEVELS: "five_levels",
-}
-"""The choices whose floor ``BARE`` measures, and their codecs."""
-
-TIMED_STEPS = {HOROVOD_FP16: 4, AUTO_METHOD: 64, BARE: 32}
-"""How many of a whole run's first steps are timed on the slow link."""
+FIRST_STEPS, TIMED_STEPS = 20, {HOROVOD_FP16: 4, HOROVOD: 3}
+"""The steps of a timed run of the default, and those of others; by default ten."""
 
 
 class Kind(NamedTuple):
-    """A job's title in the table, and the number of its weights."""
+    """A job's title in the table, the number of its weights, and whether its checks allow gossip."""
 
     title: str
     weights: int
+    may_gossip: bool = True
 
 
 KINDS = {
-    "ratings": Kind("a recommender, Adam", 46_849),
-    "clicks": Kind("clicks, Adagrad", 80_577),
-    "words": Kind("word vectors, Adam", 64_000),
+    "ratings": Kind("a recommender, Adam", 46_849, may_gossip=False),
+    "clicks": Kind("clicks, Adagrad", 80_577, may_gossip=False),
+    "words": Kind("word vectors, Adam", 64_000, may_gossip=False),
     "fit": Kind("a scientific fit, Adam", 52_321),
     "batch_norm": Kind("batch norm, Adam", 55_066),
+    "deep_batch_norm": Kind("twelve layers with batch norm, Adam", 56_266),
     "lstm": Kind("an LSTM, RMSprop", 50_752),
     "momentum": Kind("images, SGD with momentum", 57_322),
-    "own_files": Kind("half-sorted data, Adam", 57_322),
-    "sorted_files": Kind("sorted data, Adam", 57_322),
+    "constant_rate": Kind("a constant rate, Adam", 57_322),
+    "own_files": Kind("half-sorted data, Adam", 57_322, may_gossip=False),
+    "sorted_files": Kind("sorted data, Adam", 57_322, may_gossip=False),
     "raw_features": Kind("raw features, Adam", 55_696),
     "autoencoder": Kind("an autoencoder, Adam", 48_496),
     "transformer": Kind("a transformer, Adam", 69_632),
+    "experts": Kind("rare experts, Adam", 50_442),
 }
+
+ON_OTHER_NODES = "momentum", "lstm", "autoencoder", "experts"
+"""The kinds that also run on ``OTHER_NODES``."""
+
+
+def on_link(entrant: str, kind: str) -> Case:
+    """Return a timed run, on a link that is scaled to the kind's model."""
+    copy_megabits = 32e-6 * KINDS[kind].weights
+    rate = round(copy_megabits / (TRANSFER_OVER_COMPUTE * SLEEP), 3)
+    steps = FIRST_STEPS if entrant == DEFAULT else TIMED_STEPS.get(entrant, 10)
+    return Case(entrant, SEEDS[0], steps, rate, sleep=SLEEP, task=kind)
+
+
+def by_seed(entrant: str, kind: str, steps: int, nodes: int = NODES) -> list[Case]:
+    """Return the simulated whole runs."""
+    seeds = MORE_SEEDS.get(kind, SEEDS) if (steps, nodes) == (SHORT, NODES) else SEEDS
+    return [Case(entrant, seed, steps, ranks=nodes, task=kind) for seed in seeds]
+
+
+def simulated_cases(kind: str) -> list[Case]:
+    """Return all simulated runs of a kind. On two nodes gossip would send more bits, not fewer."""
+    cases = []
+    for nodes in (NODES, *OTHER_NODES) if kind in ON_OTHER_NODES else (NODES,):
+        runs = [(entrant, steps) for steps in LIMITS for entrant in (HOROVOD, DEFAULT)]
+        if KINDS[kind].may_gossip and nodes > 2:
+            runs += [(GOSSIP, SHORT), (GOSSIP, LONG), (HOROVOD, SHORTER)]
+        cases += [case for entrant, steps in runs for case in by_seed(entrant, kind, steps, nodes)]
+    return cases
 
 
 def stored_kinds(runs: Runs) -> list[str]:
     """Return the kinds that have runs."""
     return [kind for kind in KINDS if any(case.task == kind for case in runs)]
-
-
-def on_link(entrant: str, kind: str) -> Case:
-    """Return the timed run, on a link that is scaled to the kind's model."""
-    copy_megabits = 32e-6 * KINDS[kind].weights
-    rate = round(copy_megabits / (TRANSFER_OVER_COMPUTE * SLEEP), 3)
-    return Case(entrant, SEEDS[0], TIMED_STEPS[entrant], rate, sleep=SLEEP, task=kind)
-
-
-def by_seed(entrant: str, kind: str, steps: int = STEPS) -> list[Case]:
-    """Return the whole runs, which have a fast link and no sleep."""
-    return [Case(entrant, seed, steps, task=kind) for seed in SEEDS]
-
-
-def cases(kind: str) -> list[Case]:
-    """Return all runs that a kind may need; each comes after those on which it depends."""
-    timed = [on_link(entrant, kind) for entrant in TIMED_STEPS]
-    replayed = [case for steps in LENGTHS for case in by_seed(REPLAYED, kind, steps)]
-    return [*by_seed(HOROVOD, kind), *timed, *by_seed(AUTO_METHOD, kind), *replayed]
-
-
-def sufficient_steps(runs: Runs, kind: str) -> int | None:
-    """Return the first length of the stored replayed runs that ends at Horovod's mean loss."""
-    for steps in LENGTHS:
-        ours, theirs = by_seed(REPLAYED, kind, steps), by_seed(HOROVOD, kind)
-        if not runs.keys() >= {*ours, *theirs}:
-            break
-        if finals(runs, ours, "loss").mean() <= finals(runs, theirs, "loss").mean():
-            return steps
-    return None
-
-
-def is_missing(runs: Runs, case: Case) -> bool:
-    """Whether a run is not stored, and no other one has made it needless."""
-    if case in runs:
-        return False
-    if case.entrant == BARE:
-        timed = runs.get(on_link(AUTO_METHOD, case.task))
-        return timed is None or timed["choices"][-1][0] in BARE_CODECS
-    return case.entrant != REPLAYED or sufficient_steps(runs, case.task) is None

@@ -250,6 +250,33 @@ class RawFeatures(Job):
         return functional.mse_loss(self.net(features), targets)
 
 
+class Experts(Job):
+    """A classifier that sends each row to one of twelve experts; the last gets one in 250."""
+
+    rate, test_rows = 1e-2, 8_000
+    EXPERTS, FEATURES = 12, 32
+
+    def __init__(self, node: int, nodes: int) -> None:
+        super().__init__(node, nodes)
+        self.truth = torch.randn(self.EXPERTS, self.FEATURES, 10, generator=fixed_generator()) / 2
+        self.experts = nn.Parameter(torch.randn(self.EXPERTS, self.FEATURES, 128) / 8)
+        self.head = nn.Linear(128, 10)
+
+    def batch(self, rows: int, generator: Generator) -> Batch:
+        """Return features, the expert of each row, and noisy classes."""
+        features = torch.randn(rows, 1, self.FEATURES, generator=generator)
+        shares = 0.67 ** torch.arange(self.EXPERTS)
+        chosen = torch.multinomial(shares, rows, replacement=True, generator=generator)
+        chances = (features @ self.truth[chosen])[:, 0].softmax(1)
+        return features[:, 0], chosen, torch.multinomial(chances, 1, generator=generator)[:, 0]
+
+    def forward(self, features: Tensor, chosen: Tensor, labels: Tensor) -> Tensor:
+        """Return the cross entropy."""
+        routed = functional.one_hot(chosen, self.EXPERTS)[:, :, None] * features[:, None]
+        hidden = routed.flatten(1) @ self.experts.flatten(0, 1)
+        return functional.cross_entropy(self.head(hidden.relu()), labels)
+
+
 class Characters(Job):
     """An LSTM that predicts the characters of Python's help texts, with RMSprop and clipping."""
 
@@ -360,6 +387,38 @@ class BatchNorm(Images):
         return nn.Sequential(*first, *second, nn.Flatten(), perceptron(512, 96, 10))
 
 
+class Residual(nn.Sequential):
+    """Layers whose result is added to their input."""
+
+    def forward(self, input: Tensor) -> Tensor:
+        """Return the sum."""
+        added: Tensor = super().forward(input)  # type: ignore[no-untyped-call]
+        return input + added
+
+
+class DeepBatchNorm(Images):
+    """A residual perceptron of twelve layers, with batch norm before each but the first."""
+
+    def network(self) -> nn.Module:
+        """Return five blocks of two layers, between a first and a last one."""
+
+        def layer(width: int = 64) -> list[nn.Module]:
+            return [nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, width)]
+
+        blocks = (Residual(*layer(), *layer()) for _ in range(5))
+        return nn.Sequential(nn.Flatten(), nn.Linear(196, 64), *blocks, *layer(10))
+
+
+class ConstantRate(Images):
+    """The perceptron, with Adam's default rate from the first step to the last."""
+
+    rate = 1e-3
+
+    def rate_factor(self, done: float) -> float:
+        """Return 1."""
+        return 1.0
+
+
 class Autoencoder(Images):
     """A deep autoencoder of the images, whose gradients differ much in size."""
 
@@ -408,4 +467,7 @@ JOBS: dict[str, type[Job]] = {
     "raw_features": RawFeatures,
     "autoencoder": Autoencoder,
     "transformer": Transformer,
+    "experts": Experts,
+    "constant_rate": ConstantRate,
+    "deep_batch_norm": DeepBatchNorm,
 }

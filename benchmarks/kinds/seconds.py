@@ -1,43 +1,50 @@
-"""The seconds of a whole run on the slow link, from its steps and the times of a short run."""
+"""The seconds of a whole run on the slow link, from its choices and the times of short runs."""
 
 from __future__ import annotations
 
 from statistics import fmean
-from typing import Any
 
-from benchmarks.papers.cases import Run
+from benchmarks.kinds.cases import FIRST_STEPS, HOROVOD_FP16, LONG, by_seed, on_link
+from benchmarks.papers.cases import Case, Run, Runs
+from benchmarks.papers.entrants import ALL_REDUCES, DEFAULT
 
-SETTLING = 8
-"""After a change of options, so many steps still have checks and a review of that change."""
-
-
-def name_of(config: Any) -> str:
-    """Return the text under which a run stores a candidate of ``method="auto"``."""
-    return f"{config.method if config.is_host else config}"
+LAG = 16
+"""A job acts on a verdict of its check within so many steps."""
 
 
 def choices_by_step(run: Run) -> list[str]:
-    """Return the options of each step; a run stores each choice with the number of its steps."""
+    """Return the all-reduce of each step; a run stores each choice with the number of its steps."""
     return [choice for choice, steps in run["choices"] for _ in range(steps)]
 
 
-def settled_step(timed: Run, choice: str) -> float:
-    """Return the mean seconds of the timed steps with these options, after they have settled.
+def later_entrants(simulated: Run) -> list[str]:
+    """Return for each step after the first ones the entrant whose time it takes.
 
-    Of a few steps, the later half counts.
+    A job without a quantized all-reduce takes Horovod's in fp16.
     """
-    steps = zip(choices_by_step(timed), timed["step_seconds"], strict=True)
-    seconds = [one for options, one in steps if options == choice]
-    return fmean(seconds[min(SETTLING, len(seconds) // 2) :])
+    choices = choices_by_step(simulated)[FIRST_STEPS - LAG : -LAG]
+    return [choice if choice in ALL_REDUCES else HOROVOD_FP16 for choice in choices]
 
 
-def whole_seconds(timed: Run, choices: list[str]) -> float:
-    """Return the time of a run whose steps have these options, with the final merge.
+def timed_cases(runs: Runs, kind: str) -> list[Case]:
+    """Return the timed runs that a kind needs, given its simulated ones."""
+    later = (one for case in by_seed(DEFAULT, kind, LONG) for one in later_entrants(runs[case]))
+    return [on_link(entrant, kind) for entrant in dict.fromkeys((HOROVOD_FP16, DEFAULT, *later))]
 
-    A step that the timed run has made with the same options takes its measured time, and any
-    other step that of a settled step with its options.
-    """
-    measured = dict(zip(enumerate(choices_by_step(timed)), timed["step_seconds"], strict=True))
-    settled = {choice: settled_step(timed, choice) for choice in {*choices}}
-    steps = (measured.get((step, one), settled[one]) for step, one in enumerate(choices))
-    return float(sum(steps) + timed["merge_seconds"])
+
+def settled_step(timed: Run) -> float:
+    """Return the mean seconds of the later half of a run's steps."""
+    seconds = timed["step_seconds"]
+    return fmean(seconds[len(seconds) // 2 :])
+
+
+def whole_seconds(runs: Runs, case: Case) -> float:
+    """Return the time of a simulated run of the default; its first steps have been measured."""
+    later = (settled_step(runs[on_link(one, case.task)]) for one in later_entrants(runs[case]))
+    return float(sum(runs[on_link(DEFAULT, case.task)]["step_seconds"]) + sum(later))
+
+
+def speed_up(runs: Runs, kind: str) -> float:
+    """Return the time of Horovod's long run in fp16, divided by the mean of the default's."""
+    ours = fmean(whole_seconds(runs, case) for case in by_seed(DEFAULT, kind, LONG))
+    return LONG * settled_step(runs[on_link(HOROVOD_FP16, kind)]) / ours

@@ -77,11 +77,15 @@ METHODS = {
 AUTO, DELAYED_INT4 = '`recipe="auto"`', '`timing="delayed", wire_dtype="int4"`'
 CORRECTED_DELAYED_INT4 = f"{DELAYED_INT4}, both corrections"
 AUTO_METHOD = '`method="auto"`'
-REPLAYED = f"{AUTO_METHOD}, replayed"
-"""In ``benchmarks.kinds``, a run on a fast link with the choices of a run on the slow one."""
+DEFAULT = "the default"
 
-BARE = "bare MPI"
-"""In ``benchmarks.kinds``, the floor of the 4-bit all-reduce; see ``kinds/bare.py``."""
+ALL_REDUCES = {
+    "accurate": Entrant(OURS, {"recipe": "accurate"}),
+    "accurate-4": Entrant(OURS, {"recipe": "accurate", "bits": 4}),
+    "normalized-4": Entrant(OURS, {"recipe": "accurate", "bits": 4, "normalize": True}),
+    "five-levels": Entrant(OURS, {"recipe": "accurate", "levels": 5}),
+}
+"""The quantized ones among which the default chooses, by the names that the library gives them."""
 
 POWERSGD = {f"PowerSGD, rank {rank}": Entrant(DDP, {"rank": rank}) for rank in (2, 4, 8)}
 
@@ -90,8 +94,8 @@ ENTRANTS = {
     **POWERSGD,
     AUTO: Entrant(OURS, {"recipe": "auto"}),
     AUTO_METHOD: Entrant(OURS, {"method": "auto"}),
-    REPLAYED: Entrant(OURS, {"method": "auto"}),
-    BARE: Entrant(OURS),
+    DEFAULT: Entrant(OURS),
+    **ALL_REDUCES,
     DELAYED_INT4: Entrant(OURS, {"timing": "delayed", "wire_dtype": "int4"}),
     CORRECTED_DELAYED_INT4: Entrant(
         OURS,
