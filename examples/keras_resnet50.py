@@ -132,7 +132,7 @@ def main() -> None:
         hvd.callbacks.MetricAverageCallback(),
         batches,
         report,
-        hvd.callbacks.GossipCallback(),
+        hvd.callbacks.GossipCallback(merge="end"),
         hvd.callbacks.GossipCheckpoint(args.output),
     ]
     model.fit(batches.dataset, epochs=args.epochs, shuffle=False, verbose=0, callbacks=callbacks)

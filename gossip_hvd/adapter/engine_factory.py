@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from gossip_hvd import messages
 from gossip_hvd.adapter import effects
+from gossip_hvd.adapter.gossip_permit import GossipPermit
 from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer import compiled
@@ -65,6 +66,7 @@ class EngineFactory:
     Attributes:
         facts: what is known of the optimizer by now.
         evidence: what limits the choice of ``method="auto"`` in all these engines.
+        permit: without which the default does not gossip.
     """
 
     def __init__(
@@ -84,6 +86,7 @@ class EngineFactory:
         self._number = next(_numbers)
         self._new_engine = current.add_model(method, options.nan_policy)
         self.facts, self.evidence = OptimizerFacts(), EvidenceRecord()
+        self.permit = GossipPermit()
         self._tuners: weakref.WeakSet[Tuner] = weakref.WeakSet()
         self._savings = Savings()
         if options.is_auto_method:
@@ -104,6 +107,9 @@ class EngineFactory:
 
     def _why_no_merge(self) -> str:
         return self.facts.why_no_merge()
+
+    def _why_barred(self) -> str:
+        return self.permit.refusal if self._options.needs_permit else ""
 
     @property
     def batch_bytes(self) -> int:
@@ -192,6 +198,7 @@ class EngineFactory:
             _typed(options, asked),
             times_peers=options.is_auto_recipe,
             why_no_merge=self._why_no_merge,
+            why_barred=self._why_barred,
             gossip_overlaps=support.overlaps or not options.is_auto_method,
             host=support.host,
             number=self._number,

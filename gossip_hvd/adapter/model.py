@@ -43,8 +43,9 @@ from gossip_hvd.methods import AllReduce, Method
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.methods.recipes import BASELINE
 from gossip_hvd.transport.recorder import Recorder
-from gossip_hvd.tuning.config import ALL_REDUCES, LOSSY
+from gossip_hvd.tuning.config import ALL_REDUCES, FEW_BITS, LOSSY
 from gossip_hvd.tuning.messages import NO_METHOD
+from gossip_hvd.tuning.steps_needed import FEW_BITS_BY_DEFAULT
 
 _counter = itertools.count()
 
@@ -204,10 +205,18 @@ class Model:
         return self.method.needs.replicated or self.options.is_auto_method
 
     @property
+    def may_gossip(self) -> bool:
+        """Whether its rounds may ever leave the nodes with different weights."""
+        needs, is_alone = self.method.needs, self.session.roster.stays_alone
+        return needs.exchanges and not (needs.replicated or is_alone or self.options.forbids_gossip)
+
+    @property
     def has_local_steps(self) -> bool:
         """Whether nodes step with their own gradients, so that the kind of optimizer matters."""
         options = self.options
-        never_gossips = options.limit or (self.steps_later and options.is_auto_method)  # a tape
+        never_gossips = options.forbids_gossip or (
+            self.steps_later and options.is_auto_method
+        )  # a tape
         is_alone = self.session.roster.stays_alone
         return self.method.needs.has_local_steps and not (is_alone or never_gossips)
 
@@ -317,10 +326,12 @@ class Model:
         if not self.options.is_auto_method or self.session.roster.stays_alone:
             return
         has_host = self.host.library() is not None
-        if limit:
-            others = LOSSY.union(ALL_REDUCES if has_host else ())
-            is_fixed = limit == BASELINE
-            evidence.impose(others if is_fixed else frozenset(), "" if is_fixed else NO_METHOD)
+        if limit == BASELINE:
+            evidence.impose(LOSSY.union(ALL_REDUCES if has_host else ()))
+        elif limit and len(self.session.cluster.nodes) not in FEW_BITS_BY_DEFAULT:
+            evidence.impose(FEW_BITS)
+        if self.options.forbids_gossip:
+            evidence.bar_gossip("" if limit == BASELINE else NO_METHOD)
         if name in COMPRESSORS.values():
             return
         if not has_host:  # That alone sums what such a class makes.
@@ -419,7 +430,6 @@ class Model:
             yield
         finally:
             tuner.is_out_of_data = False
-            self.engine.replicas.suspect()  # Its loss scaler has missed the last steps.
 
     def replaced(self) -> None:
         """The program has set other weights: exchanges under way are not applied."""
@@ -508,6 +518,21 @@ class Model:
         begin_at(self.engine, number)
         self.engine.replicas.suspect()
         self.session.replicas.mark_equal()
+
+    def begin_merging_loop(self, reader: str) -> None:
+        """Begin a loop that merges wherever the script can look; see ``GossipPermit``."""
+        self.factory.permit.open(reader, self.counters[0])
+
+    def note_merge(self) -> None:
+        """Note that this loop needs one model now."""
+        self.factory.permit.note_merge(self.counters[0])
+
+    def end_merging_loop(self) -> None:
+        """Let the default all-reduce again, after the loop's last merge; all ranks must call."""
+        self.factory.permit.close()
+        if self.options.limit and not self.present_method.needs.replicated:
+            self.drain()
+            self.engine.tuner.end_gossip()
 
     def meet_new_nodes(self) -> None:
         """Begin to train with nodes that have just joined; all ranks must call, at a commit."""

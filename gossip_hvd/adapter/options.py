@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal, TypeVar
 
 from gossip_hvd import messages
+from gossip_hvd.adapter.gossip_permit import may_get_permit
 from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.blocks import BLOCKS, DefaultSegments, Segments
 from gossip_hvd.buffer.layout import require_aligned
@@ -64,7 +65,8 @@ WireDtype = Literal[
 SHARED_OPTIONS = """\
 method: how nodes train together; by default ``GOSSIP_HVD_METHOD``. Without one, the job
     begins with Horovod's own all-reduce, or that of ``torch.distributed``, and sends fewer
-    bits if that is faster and their error is small. All ranks keep equal weights.
+    bits if that is faster and their error is small. All ranks have equal weights wherever the
+    script can look.
     ``"auto"`` may also gossip, which implies ``recipe="auto"`` and ``lr_correction``.
     ``"crossover"``, ``"gossip"``, ``"allreduce"``, another name or a ``Method`` runs that
     method alone. An option that only gossip has, such as ``wire_dtype``, implies ``"crossover"``.
@@ -134,6 +136,7 @@ class EngineOptions:
         is_auto_method: whether the job chooses its method. The job's method is then the gossip to
             which ``method="auto"`` may change, and the engine's is the one that runs.
         limit: what limits that choice: ``DEFAULT`` forbids gossip, and ``BASELINE`` any change.
+        needs_permit: whether the default may gossip all the same; see ``gossip_permit.py``.
         given: which of ``timing``, ``wire_dtype`` and ``segments`` the program gives, for advice.
     """
 
@@ -155,6 +158,12 @@ class EngineOptions:
     given: tuple[str, ...] = field(default=(), compare=False, metadata={"derived": True})
     is_auto_method: bool = field(default=False, metadata={"derived": True})
     limit: str = field(default="", metadata={"derived": True})
+    needs_permit: bool = field(default=False, metadata={"derived": True})
+
+    @property
+    def forbids_gossip(self) -> bool:
+        """Whether the job chooses among all-reduces only, wherever its steps are taken."""
+        return bool(self.limit) and not self.needs_permit
 
     @classmethod
     def names(cls) -> list[str]:
@@ -278,7 +287,9 @@ def choose(
     common = EngineOptions.take(options)
     if is_auto:
         common = _for_auto_method(common, options)
-        if named != AUTO:
+        if named == DEFAULT and common.lr_correction and may_get_permit():
+            common = replace(common, limit=DEFAULT, needs_permit=True)
+        elif named != AUTO:
             common = replace(common, limit=str(named), drift_correction=False)
         named, recipe = Crossover.name, AUTO
     chosen = method_of(named, EngineOptions.names(), **options)

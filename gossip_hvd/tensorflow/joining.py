@@ -31,6 +31,27 @@ Step = Callable[[list[Any], Any], None]
 
 def follow_until_all_join(*, in_graph: bool = False) -> int:
     """Repeat the steps of other ranks until all have joined; returns the last one."""
+    while True:
+        last, messages = _follow(None, in_graph=in_graph)
+        if all(message is None for message in messages):  # Else some ranks have only paused.
+            return last
+
+
+def meet_other_ranks(message: object) -> list[Any] | None:
+    """Pause until all ranks have come here, and follow the steps of those that have more batches.
+
+    Args:
+        message: a plain value, which is not None.
+
+    Returns:
+        The messages of all ranks; None if some rank is in the script's own ``join``.
+    """
+    _, messages = _follow(message, in_graph=False)
+    return None if None in messages else messages
+
+
+def _follow(message: object, *, in_graph: bool) -> tuple[int, list[Any]]:
+    """Join once; return the rank that has joined last, and the messages of all ranks."""
     current = session.current()
     repeaters = functools.cache(functools.partial(_repeater, in_graph=in_graph))
 
@@ -47,10 +68,11 @@ def follow_until_all_join(*, in_graph: bool = False) -> int:
             stack.enter_context(training.model.out_of_data())
         last = current.operations.join(follow, horovods.begin)[-1]
     horovods.wait()
-    if any(gather_values(current.world, current.operations.steps > before, "join")):
+    every = gather_values(current.world, [current.operations.steps > before, message], "join")
+    if any(has_followed for has_followed, _ in every):
         for training in trainings(everywhere(current.world, "join")):
             _end_following(training, last)
-    return last
+    return last, [message for _, message in every]
 
 
 def _join_horovod() -> None:
@@ -70,6 +92,7 @@ def _end_following(training: VariablesTraining, last: int) -> None:
     A rank in Horovod's ``join`` gets no gradient, and one that follows a tape makes no update.
     """
     model, optimizer = training.model, training.optimizer()
+    model.engine.replicas.suspect()  # A loss scaler may have missed the last steps.
     if model.spans_all_ranks or model.present_method.needs.replicated:
         training.drain()
         state = [] if optimizer is None else optimizer._state_to_merge().variables

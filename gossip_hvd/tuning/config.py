@@ -21,6 +21,9 @@ HOST_ALL_REDUCES = {HOST: HostAllReduce(), HOST_FP16: HostAllReduce(fp16=True)}
 LOSSY = frozenset({HOST_FP16, *ALL_REDUCES} - {EXACT})
 """The all-reduces that round gradients."""
 
+FEW_BITS = LOSSY - {HOST_FP16, "accurate"}
+"""Those that have fewer than 7 bits."""
+
 
 class HostLibrary(NamedTuple):
     """The library with which the unchanged script would average its gradients.

@@ -58,11 +58,15 @@ class EvidenceRecord:
             ruled_out=known.ruled_out - imposed.ruled_out,
         )
 
-    def impose(self, ruled_out: frozenset[str], cause: str) -> None:
-        """Keep this job from gossip and from these all-reduces, but not one that resumes it."""
-        self._imposed = Evidence(forbids_gossip=True, ruled_out=self._imposed.ruled_out | ruled_out)
-        self.forbid_gossip(cause)
+    def impose(self, ruled_out: frozenset[str]) -> None:
+        """Keep this job from these all-reduces, but not one that resumes it."""
+        self._imposed = self._imposed.merged(Evidence(ruled_out=ruled_out))
         self.known = self.known._replace(ruled_out=self.known.ruled_out | ruled_out)
+
+    def bar_gossip(self, cause: str) -> None:
+        """Keep this job from gossip, but not one that resumes it."""
+        self._imposed = self._imposed._replace(forbids_gossip=True)
+        self.forbid_gossip(cause)
 
     def add(self, more: Evidence) -> None:
         """Add what other ranks, or an earlier job, have found."""

@@ -72,6 +72,10 @@ DRIFT_CORRECTION_PAYS = 8
 """From so many nodes on, that option saves a tenth of the steps or more in the mean over tasks,
 which is about what it adds to a step that the processor limits."""
 
+GOSSIP_BY_DEFAULT, FEW_BITS_BY_DEFAULT = range(4, 9), range(17)
+"""The numbers of nodes on which ``benchmarks.kinds`` shows Horovod's loss after equally many steps,
+for gossip and for all-reduces in fewer than 7 bits. Only there may the default choose them."""
+
 FEWEST_MEASURED, MOST_MEASURED = 4, 64
 """The smallest and the largest number of nodes in these studies."""
 

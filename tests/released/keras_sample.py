@@ -23,8 +23,11 @@ def fit(folder: Path, start: str) -> Any:
     optimizer = keras.optimizers.Adam(0.05)
     model.compile(hvd.DistributedOptimizer(optimizer, **CASES[folder.name]), "mse")
     x = np.arange(6, dtype=np.float32).reshape(2, 3) / 4 - hvd.rank()
-    saving = hvd.callbacks.GossipCheckpoint(folder, every=3)
-    model.fit(x, x[:, :2], epochs=4, shuffle=False, callbacks=[saving], verbose=0)
+    callbacks = [
+        hvd.callbacks.GossipCheckpoint(folder, every=3),
+        hvd.callbacks.GossipCallback(merge=None),
+    ]
+    model.fit(x, x[:, :2], epochs=4, shuffle=False, callbacks=callbacks, verbose=0)
     return model.get_weights()[0]
 
 

@@ -154,7 +154,7 @@ class StepSampler:
         self.enabled = self.exchanges or model.delegated or len(session.node_ranks) > 1
         self.count, self.steps, self.era = 0, 0, [0, 0]
         self.chooses_method = self.exchanges and model.options.is_auto_method
-        self._is_limited = bool(model.options.limit)
+        self._is_limited = model.options.forbids_gossip
         self.total = self.rounds = 0
         self.all_reduces = self.may_have_averaged = self.chooses_method
         self.hides_own_gradient = self.has_finding = False

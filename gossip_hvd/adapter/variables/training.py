@@ -62,8 +62,7 @@ SAME_OPTIONS = {
 """The advice for ranks whose arguments differ, by what reports the gradients."""
 
 MERGING = {
-    "optimizer": "callbacks=[hvd.callbacks.GossipCallback()] in fit, or "
-    "hvd.average_variables(model.weights)",
+    "optimizer": "hvd.average_variables(model.weights)",
     "tape": "hvd.average_variables(model.variables)",
 }
 """By what reports the gradients, the call that averages the replicas."""

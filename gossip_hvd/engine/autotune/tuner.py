@@ -90,6 +90,7 @@ class AutoOptions(NamedTuple):
         host: returns the library that can average over all ranks, or None.
         number: of the model; equal on all ranks, and different for the job's successive models.
         savings: the model's account of its choices; by default a new one.
+        why_barred: returns why a job without a method must not gossip now; empty if it may.
     """
 
     method: Method
@@ -102,6 +103,7 @@ class AutoOptions(NamedTuple):
     host: Callable[[], HostLibrary | None] = lambda: None
     number: int = 0
     savings: Savings | None = None
+    why_barred: Callable[[], str] = str
 
 
 class _Ballot(NamedTuple):
@@ -507,6 +509,8 @@ class Tuner:
             assert one._auto is not None
             if cause := not one.evidence.known.forbids_gossip and one._auto.why_no_merge():
                 one.evidence.forbid_gossip(cause)
+            if cause := not one.evidence.known.forbids_gossip and one._auto.why_barred():
+                one.evidence.bar_gossip(cause)
             if one.evidence.known.forbids_gossip:
                 record.forbid_gossip(one.evidence.against_gossip)
             record.rule_out(one.evidence.known.ruled_out, one.evidence.against_bits)

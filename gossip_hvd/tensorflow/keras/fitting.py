@@ -15,27 +15,23 @@ from gossip_hvd.adapter.first_meeting import announce_broadcast
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.callbacks.checkpoint import GossipCheckpoint
 from gossip_hvd.tensorflow.keras.callbacks.job import FitJob
+from gossip_hvd.tensorflow.keras.callbacks.merges import FitMerges, gossiping_in
 from gossip_hvd.tensorflow.keras.callbacks.progress import FitProgress
 from gossip_hvd.tensorflow.keras.callbacks.replicas import GossipCallback, MergeAgain
 from gossip_hvd.tensorflow.keras.distributed import Distributed
 from gossip_hvd.tensorflow.keras.elastic import CommitStateCallback, UpdateEpochStateCallback
-from gossip_hvd.tensorflow.keras.merge_advice import advice_after_fit, advice_during_fit
 
 
 @dataclass
 class _Fit:
-    """A running call of ``fit``: its first epoch, what is undone when it ends, and how to merge."""
+    """A running call of ``fit``: its first epoch, and what is undone when it ends."""
 
     epoch: int
     cleanup: ExitStack
-    advice: str
 
 
 _running: weakref.WeakKeyDictionary[Any, _Fit] = weakref.WeakKeyDictionary()
 """By model."""
-
-_advice_after: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
-"""By model, how to merge after its last ``fit``."""
 
 _calls: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 """By the world of a session, how many calls of ``fit`` were one job."""
@@ -59,29 +55,13 @@ def following_fit(original: Callable[..., Any]) -> Callable[..., Any]:
             given["epochs"] = given.get("epochs", 1) + shift
             given["initial_epoch"] = epoch = epoch + shift
             args, kwargs = bound.args[1:], bound.kwargs
-        advice = advice_during_fit(callbacks, always_validates=_always_validates(given))
-        _advice_after[model] = advice_after_fit(callbacks)
         with ExitStack() as cleanup:
-            _running[model] = _Fit(epoch, cleanup, advice)
+            _running[model] = _Fit(epoch, cleanup)
             cleanup.callback(_running.pop, model, None)
             cleanup.callback(announce_broadcast, None)  # The first batch may raise.
             return original(model, *args, **kwargs)
 
     return fit
-
-
-def _always_validates(given: dict[str, Any]) -> bool:
-    """Whether a ``fit`` with these arguments validates after every epoch."""
-    has_data = given.get("validation_data") is not None or bool(given.get("validation_split"))
-    frequency = given.get("validation_freq", 1)
-    return has_data and isinstance(frequency, int) and frequency == 1
-
-
-def merge_advice(model: Any) -> str:
-    """Return how the script gets one model from all replicas, at the place where it is now."""
-    if model in _running:
-        return _running[model].advice
-    return _advice_after.get(model) or advice_after_fit(())
 
 
 def callbacks_in(argument: Any) -> list[Any]:
@@ -99,7 +79,6 @@ def surround_callbacks(container: Any, *args: Any, **kwargs: Any) -> None:
     every: list[Any] = []
     first: list[Any] = []
     last: list[Any] = []
-    merging = [one for one in given if isinstance(one, GossipCallback) and one.merge is not None]
     counter, tolerant = _epoch_counter(given), current.arguments["on_node_loss"] == "continue"
     if counter and tolerant and elastic.trains(counter.state):
         first = [counter._follow(FitProgress(every, fit.epoch))]
@@ -108,8 +87,10 @@ def surround_callbacks(container: Any, *args: Any, **kwargs: Any) -> None:
         job = FitJob(progress := FitProgress(every, fit.epoch), given, call)
         first, last = [progress, job.first], [job.last]
         fit.cleanup.callback(job.end)
-    if merging and not current.roster.stays_alone:
-        last.append(MergeAgain(merging[-1]))
+    resumes = bool(first)
+    if merging := _merging_callback(container, fit, is_in_step=resumes or _is_elastic(given)):
+        first += [] if merging in given else [merging]
+        last.append(MergeAgain(merging))
     if not (first or last):
         return
     for one in (*first, *last):
@@ -118,10 +99,22 @@ def surround_callbacks(container: Any, *args: Any, **kwargs: Any) -> None:
     every[:] = *first, *given, *last
     container.callbacks = every
     fit.cleanup.callback(setattr, container, "callbacks", given)
-    if first:  # Keras would begin the next fit with the epoch at which this one has resumed.
+    if resumes:  # Keras would begin the next fit with the epoch at which this one has resumed.
         fit.cleanup.callback(setattr, model, "_initial_epoch", None)
     if getattr(container, "_async_train", False):  # Ours must run in the thread that trains.
         container._async_train = False
+
+
+def _merging_callback(container: Any, fit: _Fit, *, is_in_step: bool) -> Any:
+    """Return the script's callback that says when to merge, or a new one; None if none merges."""
+    ours = (one for one in container.callbacks if isinstance(one, GossipCallback))
+    if told := [one for one in ours if one.merge != "auto"]:
+        merging = [one for one in told if one.merge is not None]
+        return merging[-1] if merging and not session.current().roster.stays_alone else None
+    trainings = gossiping_in(container.model)
+    for training in trainings:
+        fit.cleanup.callback(training.model.factory.permit.close)
+    return FitMerges(trainings, container, is_in_step=is_in_step) if trainings else None
 
 
 def _epoch_counter(callbacks: list[Any]) -> UpdateEpochStateCallback | None:
@@ -129,9 +122,14 @@ def _epoch_counter(callbacks: list[Any]) -> UpdateEpochStateCallback | None:
     return next((one for one in callbacks if isinstance(one, UpdateEpochStateCallback)), None)
 
 
+def _is_elastic(callbacks: list[Any]) -> bool:
+    """Whether nodes join at the commits of the script's own state."""
+    return elastic.is_training() or any(isinstance(one, CommitStateCallback) for one in callbacks)
+
+
 def _needs_all_ranks(model: Any, callbacks: list[Any]) -> bool:
     """Whether the script's callbacks keep all ranks in step; with ``hvd.join`` they are not."""
-    if elastic.is_training() or any(isinstance(one, CommitStateCallback) for one in callbacks):
-        return False  # Nodes join at the commits of the script's own state.
+    if _is_elastic(callbacks):
+        return False
     ours = any(isinstance(one, GossipCallback | GossipCheckpoint) for one in callbacks)
     return ours and isinstance(model.optimizer, Distributed)

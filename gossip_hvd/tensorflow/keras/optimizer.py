@@ -11,6 +11,7 @@ from typing import Any
 import keras
 
 from gossip_hvd.adapter.effects import names_given
+from gossip_hvd.adapter.gossip_permit import for_merging_loop
 from gossip_hvd.adapter.options import (
     NanPolicy,
     RecipeName,
@@ -171,7 +172,8 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
             "groups": groups,
         }
     )
-    chosen, engine, start = choose(method, options, segments=segments)
+    with for_merging_loop():
+        chosen, engine, start = choose(method, options, segments=segments)
     facts = examine(optimizer, chosen, engine)
     chosen = fitted(chosen, optimizer, facts)
     engine = facts.fit_options(engine, chosen)

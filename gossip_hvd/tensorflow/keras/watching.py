@@ -35,7 +35,6 @@ from gossip_hvd.tensorflow.keras.distributed import (
 from gossip_hvd.tensorflow.keras.fitting import (
     callbacks_in,
     following_fit,
-    merge_advice,
     surround_callbacks,
 )
 from gossip_hvd.tensorflow.keras.layers import (
@@ -80,6 +79,8 @@ from gossip_hvd.tensorflow.keras.xla_choice import (
 
 USES = ("evaluate", "predict", "save", "save_weights", "export")
 """Methods by which a program uses a trained model."""
+
+BY_HAND = "call hvd.average_variables(model.weights) on all ranks first"
 
 
 @functools.cache
@@ -247,7 +248,7 @@ def _gossip_of(model: Any) -> Any:
 @diagnosing("whether the replicas are merged")
 def _notice(method: str, model: Any, *args: Any, **kwargs: Any) -> None:
     """Tell the user once that only one replica is used, if the replicas have not been merged."""
-    # During fit every replica is validated on its own; that is no mistake.
+    # With ``GossipCallback``, a script may ask ``fit`` to validate every replica on its own.
     if kwargs.get("_use_cached_eval_dataset"):
         return
     gossip = _gossip_of(model)
@@ -256,7 +257,7 @@ def _notice(method: str, model: Any, *args: Any, **kwargs: Any) -> None:
         what = f"{callback} has used the model" if callback else f"model.{method} was called"
         if callback and method.startswith("save"):
             what = f"{callback} has saved the model"
-        training_of(gossip).model.session.replicas.warn_of_use(what, merge_advice(model))
+        training_of(gossip).model.session.replicas.warn_of_use(what, BY_HAND)
 
 
 _traced: weakref.WeakKeyDictionary[Any, str] = weakref.WeakKeyDictionary()
@@ -350,6 +351,6 @@ def _refuse_swaps(callbacks: list[Any]) -> None:
     if any(restore or place < swap for place, restore in merges for swap in swaps):
         raise ConfigError(
             "SwapEMAWeights and GossipCallback(merge=k) both change the weights for a validation. "
-            "Put SwapEMAWeights first, and leave restore=False; or use GossipCallback(), which "
-            "merges at the end only."
+            "Put SwapEMAWeights first, and leave restore=False; or leave out merge, and fit "
+            "merges before each validation."
         )

@@ -427,7 +427,7 @@ def _reduce_over_world(
 
     def reduce(*inputs: Any) -> list[Any]:
         factors = {"prescale": prescale_factor, "postscale": postscale_factor}
-        details = {"op": reduction_name(op), **factors}
+        details: dict[str, Any] = {"op": reduction_name(op), **factors}
         outputs = world_operation("allreduce", inputs, name, dtypes_of(inputs), **details)
         return with_shapes(outputs, inputs)
 

@@ -89,6 +89,7 @@ def _end_following(training: Training, last_of_node: int, last: int) -> None:
     """All ranks have joined; those that must be equal take the state of the last among them."""
     model = training.model
     if not model.spans_all_ranks:
+        model.engine.replicas.suspect()  # A loss scaler may have missed the last steps.
         model.drain()
         training.shadows.part(last_of_node)
     is_all_reduce = model.present_method.needs.replicated and len(model.session.cluster.nodes) > 1

@@ -82,7 +82,7 @@ def test_one_step_function_gossips_and_then_merges_weights_and_state(me: Rank) -
 @on_ranks(BOTH)
 def test_skew_is_found_before_any_gossip(me: Rank) -> None:
     with slow_link(*SLOW) as told, warned(me):
-        assert Training(me, skew=1.0).train(2 * TRIAL + 1).is_equal_everywhere
+        assert Training(me, skew=1.0).train(3 * TRIAL + 1).is_equal_everywhere
     assert sum("since the nodes' data differ" in line for line in told) == (me.rank == 0)
 
 

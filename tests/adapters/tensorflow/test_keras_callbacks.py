@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import signal
-import tempfile
 from pathlib import Path
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -37,7 +34,6 @@ from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.errors import CheckpointError, ConfigError
-from gossip_hvd.job import session
 
 PAIRS = on(BOTH, FEW_RANKS)
 UNEVEN, TWO = FEW_RANKS
@@ -291,7 +287,7 @@ def test_batch_normalisation_is_merged_too_and_every_node_counts_once(me: Rank) 
             before.append(model.layers[0].moving_mean.numpy())
 
     x, y = data(me.rank)
-    callbacks = [Look(), hvd.callbacks.GossipCallback()]
+    callbacks = [Look(), hvd.callbacks.GossipCallback("end")]
     compiled(sgd(), model).fit(x, y, batch_size=8, verbose=0, callbacks=callbacks)
     assert not differ(me.gather(values(model)))
     every = me.gather(before[0])
@@ -376,7 +372,8 @@ def test_a_checkpoint_of_another_model_is_refused(me: Rank) -> None:
 def test_a_job_with_other_nodes_continues_from_the_mean(me: Rank) -> None:
     folder = shared(me, "nodes")
     hvd.init(node_size=1)
-    model = trained(me, sgd(timing="awc"), callbacks=[hvd.callbacks.GossipCheckpoint(folder)])
+    callbacks = [hvd.callbacks.GossipCheckpoint(folder), hvd.callbacks.GossipCallback(merge=None)]
+    model = trained(me, sgd(timing="awc"), callbacks=callbacks)
     replicas = me.gather(values(model))
     assert differ(replicas)
     hvd.shutdown()
@@ -491,28 +488,3 @@ def test_the_logged_distance_is_an_estimate_that_waits_for_no_round(me: Rank) ->
     nodes = np.array(assert_nodes_agree(me, model))
     exact = np.sqrt(np.square(nodes - nodes.mean(axis=0)).sum() / len(nodes))
     assert record.logs[-1]["consensus_distance"] == pytest.approx(exact, rel=0.1)
-
-
-@pytest.mark.extended(except_rows="2x1-auto-keras-torch")
-@on_ranks(on(BOTH, [Job(2)]))
-def test_a_save_during_fit_is_told_what_the_script_lacks(me: Rank) -> None:
-    def advice(*callbacks, save_freq="epoch", **options):
-        path = f"{folder}/best.weights.h5"
-        saving = keras.callbacks.ModelCheckpoint(path, save_weights_only=True, save_freq=save_freq)
-        with mock.patch.object(session.current().replicas, "warn_of_use") as uses:
-            model.fit(*data(me.rank), verbose=0, callbacks=[*callbacks, saving], **options)
-        return uses.call_args_list[0].args[1] if uses.called else ""
-
-    model, ours = compiled(sgd(), small(), run_eagerly=True), hvd.callbacks.GossipCallback
-    validating = {"validation_data": data(9)}
-    with tempfile.TemporaryDirectory() as folder:
-        assert "give fit hvd.callbacks.GossipCallback(merge=1)" in advice(**validating)
-        assert "pass merge=1 to your GossipCallback" in advice(ours(), **validating)
-        assert advice(ours(merge=1), **validating) == ""
-        assert "on_train_batch_end" in advice(ours(merge=1), save_freq=1, **validating)
-        (line,) = re.findall(r"put (.*) first", advice(ours(merge=1)))
-        assert advice(eval(line, {"keras": keras, "hvd": hvd, "model": model}), ours()) == ""
-        advice(ours(merge=None))
-        with mock.patch.object(session.current().replicas, "warn_of_use") as uses:
-            model.save_weights(f"{folder}/last.weights.h5")
-    assert uses.call_args.args[1] == "call hvd.average_variables(model.weights) on all ranks first"

@@ -36,10 +36,15 @@ def test_fit_shares_the_second_moment_and_copies_it_only_then(me: Rank) -> None:
     # The gradient of the kernel is y.
     x = np.tile(WIDTH * WIDTH * np.eye(WIDTH, dtype="f4"), (STEPS, 1))
     y, first = gradients[:, me.rank].reshape(x.shape), 3 * WIDTH
-    model.fit(x[:first], y[:first], batch_size=WIDTH, shuffle=False, verbose=0)
+    unmerged = {
+        "shuffle": False,
+        "verbose": 0,
+        "callbacks": [hvd.callbacks.GossipCallback(merge=None)],
+    }
+    model.fit(x[:first], y[:first], WIDTH, **unmerged)
     memory = training_of(optimizer.gossip)._memory
     with mock.patch.object(memory, "load", wraps=memory.load) as load:
-        model.fit(x[first:], y[first:], batch_size=WIDTH, shuffle=False, verbose=0)
+        model.fit(x[first:], y[first:], WIDTH, **unmerged)
     assert sum(VARIANCE in call.args[0] for call in load.call_args_list) == 3  # Steps 4, 7, 8.
 
     adam = Adam(epsilon=1e-12)

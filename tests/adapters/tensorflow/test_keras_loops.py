@@ -185,21 +185,21 @@ def test_one_line_if_unmerged_replicas_are_used(me: Rank) -> None:
         saving = keras.callbacks.ModelCheckpoint(
             Path(folder) / "one.weights.h5", save_weights_only=True
         )
-        model.fit(x, y, verbose=0, callbacks=[saving])
+        model.fit(x, y, verbose=0, callbacks=[hvd.callbacks.GossipCallback(merge=None), saving])
         model.predict(x, verbose=0)
         model.evaluate(x, y, verbose=0)
         found = [line for line in log.lines if "have not been merged" in line]
     assert len(found) == (1 if me.rank == 0 else 0)
     if found:
         assert "ModelCheckpoint has saved the model" in found[0]
-        assert "LambdaCallback(on_epoch_end=" in found[0]
+        assert "hvd.average_variables(model.weights)" in found[0]
     me.settle()
 
 
 @pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(TWO_NODES)
 def test_one_line_if_a_program_ends_with_unmerged_replicas(me: Rank) -> None:
-    model = trained(me, sgd())
+    model = trained(me, sgd(), callbacks=[hvd.callbacks.GossipCallback(merge=None)])
     with Lines() as log:
         hvd.shutdown()
     found = [line for line in log.lines if "were never made one model" in line]

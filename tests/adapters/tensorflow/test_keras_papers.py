@@ -32,5 +32,6 @@ def test_each_papers_method_gives_the_weights_of_its_reference(me: Rank) -> None
         model, sgd = four_vectors(), keras.optimizers.SGD(papers.RATE, papers.MOMENTUM)
         model.compile(hvd.DistributedOptimizer(sgd, **papers.options_of(method)), "mse")
         built(model)
-        model.fit(ones, ones * papers.targets_of(me.rank), batch_size=1, verbose=0)
+        replicas = [hvd.callbacks.GossipCallback(merge=None)]
+        model.fit(ones, ones * papers.targets_of(me.rank), 1, verbose=0, callbacks=replicas)
         papers.assert_as_the_reference(me, method, values(model), model.optimizer.gossip.layout)

@@ -28,8 +28,6 @@ def test_fit_learns_one_shared_model(me: Rank) -> None:
     )
     callbacks = [hvd.callbacks.BroadcastGlobalVariablesCallback(0)]
     model = trained(me, optimizer, epochs=8, callbacks=callbacks)
-    assert differ(assert_nodes_agree(me, model))
-    optimizer.gossip.average_parameters()
     assert not differ(assert_nodes_agree(me, model))
     losses = model.history.history["loss"]
     assert np.mean(me.gather(losses[-1] - losses[0])) < 0
@@ -49,7 +47,8 @@ def test_fit_has_the_lead_of_the_simulation_also_with_merges(me: Rank) -> None:
     merge = keras.callbacks.LambdaCallback(
         on_train_batch_end=lambda step, logs: step % 3 or hvd.average_variables(model.weights)
     )
-    model.fit(inputs[me.rank], np.zeros((8, 1)), 1, shuffle=False, verbose=0, callbacks=[merge])
+    callbacks = [merge, hvd.callbacks.GossipCallback(merge=None)]
+    model.fit(inputs[me.rank], np.zeros((8, 1)), 1, shuffle=False, verbose=0, callbacks=callbacks)
     method, plain = Sparse(turns=1).fitted("Adam").with_momentum(0.9), Adam(epsilon=1e-12)
     expected = VectorSimulation.of_vector(2, method, 256, slots=Adam.slots)
     for step in range(8):

@@ -61,6 +61,20 @@ def test_callbacks_give_what_ddp_gives(launcher: str, tmp_path: Path) -> None:
     assert done.out.count("all passed") == 2
 
 
+@pytest.mark.extended
+def test_by_default_they_gossip_only_where_no_callback_can_see_it(tmp_path: Path) -> None:
+    if not all(map(importlib.util.find_spec, ("transformers", "lightning"))):
+        pytest.skip("transformers or lightning is not installed")
+    environ = {"GOSSIP_HVD_NODE_SIZE": "1", **with_packages("transformers")}
+    environ["GOSSIP_TESTS_HIDDEN"] += " tensorflow"
+    program = PROGRAMS / "default_trainers.py"
+    done = launch(
+        program, 2, f"{tmp_path}", launcher="torchrun", limit=120, environ=environ, cold=True
+    )
+    assert done.code == 0, done.text
+    assert done.out.count("all passed") == 2
+
+
 LOSING = """
 import os, signal, torch
 from accelerate import Accelerator, utils

@@ -98,8 +98,8 @@ class BroadcastGlobalVariablesCallback(Callback):
             "broadcast after training",
             f"this model has trained before, and {type(self).__name__} broadcasts the weights "
             f"of rank {self.root_rank}. That discards the other nodes' replicas, which differ "
-            "from them. To keep what they have learned, give fit "
-            "hvd.callbacks.GossipCallback(), or leave the broadcast out of later fits.",
+            "from them. To keep what they have learned, first call "
+            "hvd.average_variables(model.weights), or leave the broadcast out of later fits.",
             where="rank_0",
             once_for=self,
         )

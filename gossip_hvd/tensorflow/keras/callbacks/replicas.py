@@ -1,4 +1,4 @@
-"""``GossipCallback``: numbers about the gossip in the logs, and the merge of all replicas."""
+"""``GossipCallback``: numbers about the gossip in the logs, and other times for the merges."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 from gossip_hvd.adapter.distance_estimate import estimate_distance
-from gossip_hvd.adapter.step_listeners import ReplicaDrift
 from gossip_hvd.adapter.variables.front import training_of
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
@@ -17,7 +16,7 @@ from gossip_hvd.tensorflow.variables import assign, average_variables, without_t
 
 
 class GossipCallback(Callback):
-    """Log what gossip does in an epoch, and merge all replicas into one model.
+    """Log what gossip does in an epoch, and say when the replicas are merged into one model.
 
     It adds these numbers to the logs of each epoch, where ``History`` and, if it comes later in the
     list, ``TensorBoard`` find them:
@@ -39,9 +38,9 @@ class GossipCallback(Callback):
     If the job is observed (``hvd.observe``), the logs of each epoch are part of the observation.
 
     Args:
-        merge: when to replace all replicas by their mean: ``"end"``, when training ends; a number
-            k, also before the validation of every k-th epoch, so that ``val_*`` are those of the
-            merged model; None, never.
+        merge: when to replace all replicas by their mean: ``"auto"``, before ``fit`` validates or
+            saves and when it ends, as without this callback; ``"end"``, only when training ends; a
+            number k, also before the validation of every k-th epoch; None, never.
         restore: whether replicas go on with their own weights after such a validation.
             ``ModelCheckpoint`` and ``EarlyStopping`` still get the weights that were validated.
         distance: whether to estimate the consensus distance; each node sends 1 to 3 kB an epoch.
@@ -60,20 +59,22 @@ class GossipCallback(Callback):
 
     def __init__(
         self,
-        merge: Literal["end"] | int | None = "end",
+        merge: Literal["auto", "end"] | int | None = "auto",
         restore: bool = False,
         distance: bool = True,
     ) -> None:
         super().__init__()
         number = isinstance(merge, int) and not isinstance(merge, bool) and merge >= 1
-        if merge not in ("end", None) and not number:
-            raise ConfigError(f"merge={merge!r}: expected 'end', a number of epochs, or None.")
+        if merge not in ("auto", "end", None) and not number:
+            raise ConfigError(
+                f"merge={merge!r}: expected 'auto', 'end', a number of epochs, or None."
+            )
         self.merge, self.restore, self.distance = merge, restore, distance
         self._epoch: int | None = None
         self._kept: tuple[list[Any], Callable[[], None]] | None = None
         self._before = (0, 0, 0.0)
         self._distance: float | None = None
-        self._merged = b""
+        self.merged: bytes | None = None
 
     def on_train_begin(self, logs: dict[str, Any] | None = None) -> None:
         """Check that replicas can be restored, if that is wanted."""
@@ -84,16 +85,13 @@ class GossipCallback(Callback):
         """Remember the counters at the beginning of the epoch."""
         self._epoch = epoch
         scored.pop(self.model, None)
-        if (gossip := gossip_of(self.model)) is not None:  # Warnings need not advise this callback.
-            drift = ReplicaDrift("hvd.average_variables(model.weights)")
-            training_of(gossip).model.listeners.add(drift)
         self._before = self._counters()
 
     def on_test_begin(self, logs: dict[str, Any] | None = None) -> None:
         """Merge before the validation of every k-th epoch."""
         due = isinstance(self.merge, int) and self._epoch is not None
         if due and (self._epoch + 1) % self.merge == 0:  # type: ignore[operator]
-            self._measure()
+            self.measure_distance()
             if self.restore:
                 self.model.optimizer.gossip.drain()
                 engine = training_of(self.model.optimizer.gossip).model.engine
@@ -120,7 +118,7 @@ class GossipCallback(Callback):
             # It takes single numbers only, and measures the gossip itself.
             observation.log(**{name: v for name, v in logs.items() if _is_number(v)})
         if self._distance is None:
-            self._measure()
+            self.measure_distance()
         rounds, sent, seconds = (
             now - then for now, then in zip(self._counters(), self._before, strict=True)
         )
@@ -136,9 +134,9 @@ class GossipCallback(Callback):
     def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
         """Replace all replicas by their mean."""
         scored.pop(self.model, None)
-        if self.merge is not None and session.current().world.size > 1:
+        if self.merge not in ("auto", None) and session.current().world.size > 1:
             average_variables(self.model.weights)
-            self._merged = hash_of_weights(self.model)
+            self.merged = hash_of_weights(self.model)
 
     def _replica(self) -> list[Any]:
         """All variables that a merge changes."""
@@ -147,7 +145,7 @@ class GossipCallback(Callback):
             *training_of(self.model.optimizer.gossip).copies,
         ]
 
-    def _measure(self) -> None:
+    def measure_distance(self) -> None:
         """Estimate the consensus distance, if that is wanted."""
         gossip = gossip_of(self.model)
         if not (self.distance and gossip is not None and gossip.begun):
@@ -170,20 +168,22 @@ class GossipCallback(Callback):
 class MergeAgain(Callback):
     """The last callback of a ``fit``: merges again if a callback has undone the final merge.
 
-    ``EarlyStopping(restore_best_weights=True)`` does, if it comes after ``GossipCallback``.
+    ``EarlyStopping(restore_best_weights=True)`` does, if it comes after the one that merges.
 
     Args:
-        merging: the callback that merges when training ends.
+        merging: the callback that merges when training ends; its ``merged`` is the weights' hash.
     """
 
-    def __init__(self, merging: GossipCallback) -> None:
+    def __init__(self, merging: Any) -> None:
         super().__init__()
         self._merging = merging
 
     def on_train_end(self, logs: dict[str, Any] | None = None) -> None:
         """Merge if any rank has changed its weights since the merge, and they differ now."""
+        if self._merging.merged is None:
+            return
         current, now = session.current(), hash_of_weights(self.model)
-        mine = bytes([now != self._merging._merged]) + now
+        mine = bytes([now != self._merging.merged]) + now
         with current.patient():  # A callback may have saved the model on one rank.
             every = current.world.allgather(mine, "the weights at the end of fit")
         if any(one[0] for one in every) and len({one[1:] for one in every}) > 1:

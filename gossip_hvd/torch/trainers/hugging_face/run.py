@@ -24,6 +24,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from gossip_hvd import messages
+from gossip_hvd.adapter.gossip_permit import first_reader
 from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.job import session
 from gossip_hvd.loop.training_loop import EVALUATE, SAVE, STOP, TrainingLoop
@@ -37,6 +38,7 @@ from gossip_hvd.torch.trainers.final_model import keep_one_model
 from gossip_hvd.torch.trainers.hugging_face.data import JobData
 from gossip_hvd.torch.trainers.hugging_face.logs import TrainerLogs
 from gossip_hvd.torch.trainers.hugging_face.resuming import OtherStepError, TrainerLoopState
+from gossip_hvd.torch.trainers.merging_loop import MergingLoop
 
 END_EPOCH = "end the epoch"
 NEW_MAIN = "another main process"
@@ -48,6 +50,12 @@ FLAGS = {
     END_EPOCH: "should_epoch_stop",
 }
 """The attribute of ``TrainerControl`` for each wish."""
+
+STEP_HOOKS = (
+    *("on_epoch_begin", "on_step_begin", "on_substep_end", "on_pre_optimizer_step"),
+    *("on_optimizer_step", "on_step_end", "on_log", "on_epoch_end"),
+)
+"""The events of callbacks before which the replicas are not merged."""
 
 
 class TrainerRun:
@@ -76,6 +84,7 @@ class TrainerRun:
         if data is not None:
             data.resume_from(resumed_from)
         self._logs: TrainerLogs | None = None
+        self._merging = MergingLoop()
         self._has_begun = False
         self._has_stepped = False  # since the last decision
         self._has_stopped = False
@@ -107,6 +116,7 @@ class TrainerRun:
         trainer = self._trainer
         del trainer.callback_handler.call_event
         trainer._gossip_run = None
+        self._merging.close()
         if self._logs is not None:
             self._logs.close()
         if self._data is not None:
@@ -144,10 +154,11 @@ class TrainerRun:
         """
         trainer = self._trainer
         optimizer = plain(trainer.optimizer)
-        if not is_distributed(optimizer):
-            same_batch = self._data is not None and self._data.is_same_batch
-            options = {**self._options, "same_batch": same_batch}
-            ddp.attach(trainer.model_wrapped, optimizer, **options)
+        is_new = not is_distributed(optimizer)
+        options = {**self._options, "same_batch": bool(self._data and self._data.is_same_batch)}
+        reader = first_reader(trainer.callback_handler.callbacks, STEP_HOOKS)
+        self._merging.attach(trainer.model_wrapped, [optimizer], options, reader)
+        if is_new:
             follow_accumulation(trainer.accelerator)
         follow_job_size()
         sample_weight_of(session.current()).offers_same_batch = self._data is not None
@@ -249,6 +260,7 @@ class TrainerRun:
     def merge(self) -> None:
         """Make one model of the replicas, unless they are equal; all ranks must call."""
         if self._replicas_differ:
+            self._merging.note_merge()
             copies = self._trainer.args.ddp_broadcast_buffers is not False
             average_parameters(self._trainer.model, buffers="auto" if copies else "statistics")
             self._replicas_differ = False
@@ -282,6 +294,7 @@ class TrainerRun:
     def _share_best_model(self) -> None:
         """Share the best checkpoint: a machine that has joined later may lack it."""
         self.merge()
+        self._merging.end()
         trainer = self._trainer
         state = trainer.state
         wants_best = bool(trainer.args.load_best_model_at_end and state.best_metric is not None)

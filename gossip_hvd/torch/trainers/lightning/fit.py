@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from gossip_hvd.adapter.gossip_permit import first_reader
 from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.batches.speeds import require_own_launch, wants_same_batch
@@ -18,7 +19,6 @@ from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.loop.training_loop import TrainingLoop
 from gossip_hvd.torch import ddp
-from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor, own_state
 from gossip_hvd.torch.trainers.lightning import checkpoints, loggers
 from gossip_hvd.torch.trainers.lightning.data import TrainingData
@@ -29,6 +29,16 @@ from gossip_hvd.torch.trainers.lightning.resuming import Resuming
 from gossip_hvd.torch.trainers.lightning.same_batch import SameBatchData
 
 REFUSED = {"DeepSpeedStrategy": "DeepSpeed", "FSDPStrategy": "FSDP 1 (FSDPStrategy)"}
+
+STEP_HOOKS = (
+    *("on_train_epoch_start", "on_train_batch_start", "on_before_backward", "on_after_backward"),
+    *("on_before_optimizer_step", "optimizer_step", "on_before_zero_grad", "on_train_batch_end"),
+    "on_train_epoch_end",
+)
+"""The hooks of callbacks and of the module before which the replicas are not merged."""
+
+READERS = "ModelPruning", "StochasticWeightAveraging", "WeightAveraging", "OnExceptionCheckpoint"
+"""Lightning's own callbacks that read the weights there."""
 
 FSDP2 = (
     "To shard the model inside each machine, use FSDP2 instead: "
@@ -138,9 +148,9 @@ class Fit:
         model = trainer.strategy.model
         self._resuming.give_newest_weights(reloads=self._spans_job)
         options = {**self._options, "same_batch": isinstance(self._data, SameBatchData)}
-        for optimizer in trainer.optimizers:
-            if not is_distributed(optimizer):
-                ddp.attach(model, optimizer, **options)
+        reader = first_reader([*trainer.callbacks, trainer.lightning_module], STEP_HOOKS, READERS)
+        unmerged = "" if self._callback.merges else "the script"
+        self.replicas.loop.attach(model, trainer.optimizers, options, reader or unmerged)
         self._optimizers = list(trainer.optimizers)
 
     def _run(self, run: Callable[[], Any]) -> Any:
@@ -209,6 +219,7 @@ class Fit:
     def end_training(self) -> None:
         """Leave the same model, and the same best checkpoints, on every machine."""
         self.replicas.merge()
+        self.replicas.loop.end()
         if session.current().own_job:
             checkpoints.copy_best(self._trainer)
 
@@ -220,6 +231,7 @@ class Fit:
     def close(self) -> None:
         """Leave the trainer as it was."""
         self._accumulating.close()
+        self.replicas.loop.close()
         self._patches.close()
 
 
