@@ -31,7 +31,7 @@ FIRST_STEPS, TIMED_STEPS = 20, {HOROVOD_FP16: 4, HOROVOD: 3}
 
 
 class Kind(NamedTuple):
-    """A job's title in the table, the number of its weights, and whether its checks allow gossip."""
+    """A job's title in the table, its number of weights, and whether its checks allow gossip."""
 
     title: str
     weights: int

@@ -107,6 +107,7 @@ ENTRANTS = {
         },
     ),
     f"Keras: {AUTO_METHOD}": Entrant(OURS_KERAS, {"method": "auto"}),
+    f"Keras: {DEFAULT}": Entrant(OURS_KERAS),
     "Keras: Horovod": Entrant(HOROVOD_KERAS),
     "Keras: Horovod, fp16": Entrant(HOROVOD_KERAS, {"compression": "fp16"}),
     f"Keras: {AUTO}": Entrant(OURS_KERAS, {"recipe": "auto"}),

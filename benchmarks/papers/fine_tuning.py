@@ -7,7 +7,7 @@ the figure is the time until the test loss is that of Horovod's last step.
 from __future__ import annotations
 
 from benchmarks.papers.cases import Case, Runs, finals, read_runs, spread
-from benchmarks.papers.entrants import AUTO_METHOD, BERT_BYTES, CORRECTED_DELAYED_INT4
+from benchmarks.papers.entrants import AUTO_METHOD, BERT_BYTES, CORRECTED_DELAYED_INT4, DEFAULT
 from benchmarks.papers.slow_link import BASELINE, SLEEP, TRANSFER_OVER_COMPUTE
 from benchmarks.papers.time_to_loss import TimeToLoss, time_to_loss
 from tools.tables import Tables, markdown
@@ -22,6 +22,9 @@ MEGABITS = round(8e-6 * BERT_BYTES / (TRANSFER_OVER_COMPUTE * SLEEP), 1)
 
 FRAMEWORKS = "", "Keras: "
 """The prefixes of the entrants' names."""
+
+IN_FIT = f"Keras: {BASELINE}", f"Keras: {DEFAULT}"
+LONG = 1500
 
 
 def by_seed(name: str, steps: int) -> list[Case]:
@@ -38,7 +41,8 @@ def _rows(framework: str) -> list[tuple[str, int]]:
 
 def cases() -> list[Case]:
     """Return all runs."""
-    return [case for one in FRAMEWORKS for row in _rows(one) for case in by_seed(*row)]
+    rows = [*(row for one in FRAMEWORKS for row in _rows(one)), (IN_FIT[-1], STEPS)]
+    return [case for row in rows for case in by_seed(*row)]
 
 
 def _seconds(runs: Runs, name: str, steps: int) -> float:
@@ -68,4 +72,27 @@ def report(runs: Runs) -> str:
     return markdown(["", "steps", "whole run, s", "test loss", "a step, ms", "speed-up"], rows)
 
 
-TABLES: Tables = {"adamw": lambda: report(read_runs())}
+def default_report(runs: Runs) -> str:
+    """Return Keras's runs of equal length, and ``LONG`` ones if the later steps went on alike."""
+    baseline, ours = (runs[by_seed(name, STEPS)[0]] for name in IN_FIT)
+
+    def speed_up(steps: int) -> str:
+        their, our = (
+            run["seconds"][-1] + (steps - STEPS) * run["later_step"] for run in (baseline, ours)
+        )
+        return f"**{their / our:.2f}**"
+
+    rows = [
+        [name, f"{run['loss']:.3f}", f"{run['seconds'][-1]:.0f}", f"{1e3 * run['later_step']:.0f}"]
+        for name, run in zip(IN_FIT, (baseline, ours), strict=True)
+    ]
+    rows[0] += "", ""
+    rows[1] += speed_up(STEPS), speed_up(LONG)
+    head = ["test loss", "whole run, s", "a step, ms", "speed-up", f"in {LONG:,} steps"]
+    return markdown([f"{STEPS} steps", *head], rows)
+
+
+TABLES: Tables = {
+    "adamw": lambda: report(read_runs()),
+    "adamw_default": lambda: default_report(read_runs()),
+}

@@ -17,7 +17,6 @@ import keras
 import numpy as np
 import tensorflow as tf
 
-from benchmarks.gossiping import gossiping
 from benchmarks.papers.cases import Case, Run, append_run, times_of
 from benchmarks.papers.entrants import (
     BATCH,
@@ -108,10 +107,8 @@ def train(hvd: Any, case: Case) -> Run:
     layers, data = task.network(steps.stretch.end_part), batches(hvd, case)
     optimizer = task.optimizer(task.rate)
     if entrant.gossips:
-        model, callbacks = keras.Model(*layers), [steps, hvd.callbacks.GossipCallback()]
-        optimizer = hvd.DistributedOptimizer(
-            optimizer, seed=case.seed, **gossiping(entrant.options)
-        )
+        model, callbacks = keras.Model(*layers), [steps]
+        optimizer = hvd.DistributedOptimizer(optimizer, seed=case.seed, **entrant.options)
     else:
         model, callbacks = HorovodModel(*layers), [steps]
         model.compression = entrant.options.get("compression", "none")
@@ -132,6 +129,8 @@ def main(cases: list[list[Any]], file: str, about: dict[str, str]) -> None:
     tf.config.threading.set_inter_op_parallelism_threads(4)
     hvd = import_module(ENTRANTS[cases[0][0]].library)
     hvd.init()
+    # ``Steps`` only stands in for computation, so it must not keep the default from gossip.
+    Steps.on_train_batch_begin.__module__ = "keras"
     for case in map(Case._make, cases):
         measured = train(hvd, case)
         if hvd.rank() == 0:

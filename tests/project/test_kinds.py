@@ -1,52 +1,42 @@
 """The study of kinds of job: its jobs, its arithmetic, the order of its runs, and its pages."""
 
-import json
+import math
 
 import pytest
 
 from benchmarks.kinds import __main__ as command
 from benchmarks.kinds import report
 from benchmarks.kinds.cases import (
-    FOUR_BITS,
+    FIRST_STEPS,
+    GOSSIP,
     HOROVOD,
     HOROVOD_FP16,
     KINDS,
+    LIMITS,
+    LONG,
+    NODES,
     SAVED,
+    SHORT,
+    SHORTER,
     SLEEP,
     by_seed,
-    cases,
-    is_missing,
     on_link,
+    simulated_cases,
 )
-from benchmarks.kinds.seconds import whole_seconds
-from benchmarks.papers.cases import read_runs
-from benchmarks.papers.entrants import AUTO_METHOD, BARE, REPLAYED
+from benchmarks.kinds.seconds import LAG, speed_up, timed_cases
+from benchmarks.papers.cases import Case, read_runs, store_run
+from benchmarks.papers.entrants import DEFAULT
 from tools.tables import outdated
 
-TIMED = {
-    "choices": [["exact", 2], ["fast", 4]],
-    "step_seconds": [5, 3, 2, 2, 0.25, 0.25],
-    "merge_seconds": 1,
-}
+CHOICES = [["allreduce", 4], ["accurate", 100], ["five-levels", LONG - 104]]
 
 
-def made_up_runs(kind, replayed_losses):
-    """Horovod ends at 0.5 after 150 s; we need 13 s for six steps and the merge, then 0.25 each."""
-
-    def run_of(case):
-        if case.entrant == HOROVOD_FP16:
-            return {"choices": [[HOROVOD_FP16, 4]], "step_seconds": [1] * 4, "merge_seconds": 0}
-        if case.is_timed:
-            return {**TIMED, "merge_seconds": 0.5}
-        loss = {HOROVOD: 0.5, AUTO_METHOD: 0.505, REPLAYED: replayed_losses.get(case.steps)}
-        choices = [["exact", 2], ["fast", case.steps - 2]]
-        return {"loss": loss[case.entrant] + (case.seed - 2) / 8, "choices": choices}
-
-    runs = {}
-    for case in cases(kind):
-        if is_missing(runs, case):
-            runs[case] = run_of(case)
-    return runs
+def made_up_runs(kind, losses):
+    """Return simulated runs with these losses, by entrant and steps; other runs end at 1."""
+    return {
+        case: {"loss": losses.get((case.entrant, case.steps), 1.0), "choices": CHOICES}
+        for case in simulated_cases(kind)
+    }
 
 
 @pytest.mark.prose
@@ -68,7 +58,7 @@ def test_a_job_learns_and_its_copy_takes_five_steps_on_the_link(kind, monkeypatc
     torch.manual_seed(0)
     job = jobs.JOBS[kind](node=7, nodes=8)
     megabits = 32e-6 * sum(weights.numel() for weights in job.parameters())
-    assert megabits / on_link(AUTO_METHOD, kind).megabits == pytest.approx(5 * SLEEP, rel=0.001)
+    assert megabits / on_link(DEFAULT, kind).megabits == pytest.approx(5 * SLEEP, rel=0.001)
 
     batch, optimizer = job.batch(job.rows, generator), job.optimizer()
     optimizer.param_groups[0]["lr"] *= job.rate_factor(0.001)
@@ -80,71 +70,59 @@ def test_a_job_learns_and_its_copy_takes_five_steps_on_the_link(kind, monkeypatc
         assert {*batch[1].tolist()} <= {8, 9}
 
 
-def test_a_whole_run_has_the_measured_first_steps_then_settled_ones_and_the_merge():
-    assert whole_seconds(TIMED, ["exact"] * 2 + ["fast"] * 8) == 12.5 + 4 * 0.25 + 1
-    assert whole_seconds(TIMED, ["exact"] * 3 + ["fast"] + ["exact"]) == 8 + 3 + 2 + 3 + 1
+@pytest.mark.extended
+def test_the_simulated_entrants_train_the_same_job():
+    pytest.importorskip("torch")
+    from benchmarks.kinds.simulated import simulate
+
+    untrained, *trained = (
+        simulate(Case(entrant, 1, steps, ranks=4, task="raw_features"))["loss"]
+        for entrant, steps in ((HOROVOD, 0), (HOROVOD, 40), (DEFAULT, 40), (GOSSIP, 40))
+    )
+    assert len({*trained}) == 3
+    assert max(trained) - min(trained) < 0.2 * (untrained - max(trained))
 
 
-@pytest.mark.parametrize(
-    ("losses", "cells"),
-    [
-        ({150: 0.5}, "+0.0 ±0.0 | 150 | 4.00 | **4.00** | 3.06"),
-        ({150: 0.52, 180: 0.48}, "+4.0 ±0.0 | 165 ±0 | 4.00 | **3.64** | 2.84"),
-        ({150: 0.6, 180: 0.52, 270: 0.46}, "+20.0 ±0.0 | 210 ±0 | 4.00 | **2.86** | 2.34"),
-        (
-            {150: 0.6, 180: 0.6, 270: 0.6},
-            "+20.0 ±0.0 | more than 270 | 4.00 | **less than 2.22** | less than 1.90",
-        ),
-    ],
-)
-def test_longer_runs_are_made_until_one_reaches_horovods_loss(losses, cells):
-    runs = made_up_runs("fit", losses)
-    assert {case.steps for case in runs if case.entrant == REPLAYED} == {*losses}
-    assert f"| `fast` | {cells} |" in report.slow_table(runs, ["fit"])
-    assert "| 0.500 | +1.0 ±0.0 | `fast` |" in report.fast_table(runs, ["fit"])
+def test_a_long_run_has_the_measured_first_steps_and_then_those_of_its_choices():
+    runs = made_up_runs("clicks", {})
+    seconds = {HOROVOD_FP16: [9, 9, 4, 4], DEFAULT: [3] * 20, "accurate": [9, 2]}
+    for case in timed_cases(runs, "clicks"):
+        runs[case] = {"step_seconds": seconds.get(case.entrant, [9, 1])}
+    in_7_bits = 104 + LAG - FIRST_STEPS
+    ours = 3 * FIRST_STEPS + 2 * in_7_bits + (LONG - FIRST_STEPS - in_7_bits)
+    assert speed_up(runs, "clicks") == pytest.approx(4 * LONG / ours)
 
 
-def test_the_interval_of_the_steps_is_that_of_the_paired_losses():
-    runs = made_up_runs("fit", {150: 0.52, 180: 0.48})
-    for case, run in runs.items():
-        if case.entrant == REPLAYED:
-            run["loss"] += 0.004 * (case.seed - 2)  # as much as three steps gain
-    assert "| 165 ±7 |" in report.slow_table(runs, ["fit"])  # t = 4.30, times 3 / √3
+def test_a_loss_above_its_limit_is_bold():
+    losses = {(DEFAULT, SHORT): 1.04, (DEFAULT, LONG): 1.04, (GOSSIP, LONG): math.nan}
+    cells = report.loss_cells(made_up_runs("lstm", losses), "lstm")
+    assert cells == ["+4.0 ±0.0", "**+4.0 ±0.0**", "+0.0 ±0.0", "**diverges**"]
 
 
-def test_only_a_kind_that_all_reduces_in_4_bits_has_the_limit_of_bare_mpi():
-    runs, bare = made_up_runs("fit", {150: 0.52, 180: 0.48}), on_link(BARE, "fit")
-    assert not is_missing(runs, bare)
-    runs[on_link(AUTO_METHOD, "fit")]["choices"] = [["exact", 2], ["fast", 3], [FOUR_BITS, 1]]
-    assert is_missing(runs, bare)
-    runs[bare] = {"choices": [[BARE, 4]], "step_seconds": [0.2] * 4}
-    assert report.limit_text(runs, "fit", report.until_loss(runs, "fit")) == "4.55"
+def test_gossip_with_the_loss_of_a_shorter_run_needs_that_many_more_steps():
+    runs = made_up_runs("lstm", {(HOROVOD, SHORTER): 1.1, (GOSSIP, LONG): 1.1})
+    assert report.gossip_steps(runs, "lstm", NODES) == pytest.approx(LONG / SHORTER)
 
 
-def test_the_sentence_names_the_worst_kind():
-    runs = made_up_runs("fit", {150: 0.5}) | made_up_runs("lstm", {150: 0.52, 180: 0.48})
-    sentence = "(an LSTM, RMSprop) reaches Horovod's loss **3.64 times as soon**"
-    assert sentence in report.slow_table(runs, ["fit", "lstm"])
-
-
-def test_four_launches_make_all_runs_and_none_is_repeated(monkeypatch, tmp_path):
+def test_two_launches_make_the_timed_runs_and_none_is_repeated(monkeypatch, tmp_path):
     def store(cases, file, **_):
         launches.append({case.entrant for case in cases})
-        with file.open("a") as runs:
-            runs.writelines(json.dumps({**case._asdict(), "loss": 1}) + "\n" for case in cases)
+        for case in cases:
+            store_run(file, case, {}, {})
 
-    launches = []
+    launches, file = [], tmp_path / "runs.jsonl"
+    for case, run in made_up_runs("clicks", {}).items():
+        store_run(file, case, {}, run)
     monkeypatch.setattr(command, "launch", store)
     for _ in range(2):
-        command.measure_kinds([*KINDS], tmp_path / "runs.jsonl")
-    assert launches == [{HOROVOD}, {HOROVOD_FP16}, {AUTO_METHOD, BARE}, {AUTO_METHOD, REPLAYED}]
-    command.measure_kinds(["fit"], tmp_path / "slow.jsonl", slow_only=True)
-    assert launches[4:] == [{HOROVOD}, {HOROVOD_FP16}, {AUTO_METHOD, BARE}, {REPLAYED}]
+        command.time_kinds(["clicks"], file)
+    assert launches == [{HOROVOD_FP16}, {DEFAULT, "accurate", "five-levels"}]
 
 
-@pytest.mark.parametrize("loss", [9.0, float("nan")])
-def test_the_sentence_on_the_fast_link_names_the_worst_kind(loss):
+@pytest.mark.parametrize("steps", LIMITS)
+@pytest.mark.parametrize("kind", KINDS)
+def test_no_stored_run_of_the_default_is_evidently_above_its_limit(kind, steps):
     runs = read_runs(SAVED)
-    for case in by_seed(AUTO_METHOD, "lstm"):
-        runs[case] = runs[case] | {"loss": loss}
-    assert "worst kind (an LSTM, RMSprop)" in report.fast_sentence(runs)
+    assert by_seed(DEFAULT, kind, steps)[0] in runs
+    gap = report.loss_gap(runs, DEFAULT, kind, steps)
+    assert gap.mean - gap.half <= LIMITS[steps]
