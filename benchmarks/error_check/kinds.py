@@ -21,10 +21,10 @@ class Job(NamedTuple):
     )
 
 
-def linear_fit(scale: float, noise: float) -> Job:
-    """Every 16th feature is ``scale`` times as large as the others, and says nothing."""
+def linear_fit(scale: float, noise: float, large: slice = slice(0, 96, 16)) -> Job:
+    """The ``large`` features are ``scale`` times as large as the others, and say nothing."""
     sizes, truth = torch.ones(96), torch.randn(96, 96) / 96**0.5
-    sizes[::16], truth[::16] = scale, 0
+    sizes[large], truth[large] = scale, 0
     model = nn.Linear(96, 96, bias=False)
     nn.init.zeros_(model.weight)
 
@@ -112,6 +112,7 @@ JOBS: dict[str, Callable[[], Job]] = {
     "the same, some features × 30": partial(linear_fit, 30, 0.3),
     "the same, × 300": partial(linear_fit, 300, 0.3),
     "the same, × 300, without noise": partial(linear_fit, 300, 0),
+    "four neighbouring features × 300": partial(linear_fit, 300, 0.3, slice(4)),
     "perceptron, noisy labels": partial(perceptron, 1, 0.1),
     "the same, one feature × 300": partial(perceptron, 300, 0.1),
     "language model": language_model,

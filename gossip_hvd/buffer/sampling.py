@@ -42,8 +42,16 @@ def places_of_blocks(shapes: Mapping[T, Sequence[int]]) -> dict[T, NDArray[np.in
     large = {key: shape for key, shape in shapes.items() if math.prod(shape) >= BLOCK}
     chosen = places_of_step(large)
     each = BLOCKS // max(1, len(chosen))
-    blocks = {key: places_in(math.prod(large[key]) // BLOCK, each) for key in chosen}
+    blocks = {key: _blocks_in(large[key], each) for key in chosen}
     return {key: (BLOCK * at[:, None] + np.arange(BLOCK)).ravel() for key, at in blocks.items()}
+
+
+def _blocks_in(shape: Sequence[int], count: int) -> NDArray[np.int64]:
+    """Return the numbers of blocks that are spread evenly over the columns, and over the rows."""
+    size, rows = math.prod(shape), shape[0] if len(shape) > 1 else 1
+    columns = size // rows
+    places = places_in(rows, count) * columns + np.arange(count) * columns // count
+    return np.minimum(places // BLOCK, size // BLOCK - 1)
 
 
 def spread(items: Sequence[T], most: int) -> list[T]:

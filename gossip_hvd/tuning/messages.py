@@ -15,7 +15,7 @@ from gossip_hvd.tuning.ratio_policy import LinkProbe
 from gossip_hvd.tuning.rule import BRIEF, LONG_WAIT
 
 ONLY_SPARSE = (
-    "even in 4 bits, steps wait long for the link. recipe='sparse' in place of {typed} sends far "
+    "even in 4 bits, steps wait long for the link. recipe='sparse'{in_place} sends far "
     "fewer bytes, and needs more steps for the same loss."
 )
 
@@ -89,19 +89,28 @@ def describe_all_reduce(method: Method) -> str:
     return f"the {normalized}{bits}-bit all-reduce" if bits else "the exact all-reduce"
 
 
-def announcement(choice: MeasuredChoice, before: MeasuredChoice | None, typed: str) -> str:
+def in_place_of(typed: str) -> str:
+    """Return the words that follow the options which would replace what the program has typed."""
+    return "" if typed == THE_JOB else f" in place of {typed}"
+
+
+def announcement(
+    choice: MeasuredChoice, before: MeasuredChoice | None, typed: str, *, is_forced: bool = False
+) -> str:
     """Say what the job does after its trials, and what it has measured.
 
     Args:
         choice: their result.
         before: the result that it has announced last, if any.
         typed: the option that has asked for them.
+        is_forced: whether no other candidate is allowed.
     """
     step = f"A step takes {in_words(choice.step)}"
     is_baseline = choice.exchange == choice.baseline
     if is_baseline and (before is None or before.exchange == choice.exchange):
         tried = "nothing that it has tried was faster" if choice.trial_seconds else ""
         reason = tried or "nothing else promises to be clearly faster"
+        reason = "nothing else is allowed" if is_forced else reason
         return f"{typed} keeps {choice.exchange}, since {reason}. {step}."
     weights, has_gossiped = "", before is not None and before.gossips
     if typed == METHOD_AUTO and choice.gossips != has_gossiped:
@@ -111,8 +120,7 @@ def announcement(choice: MeasuredChoice, before: MeasuredChoice | None, typed: s
     line = f"{typed} uses {choice.exchange} from step {choice.since + 1} on{weights}. {step}."
     if not choice.arguments:
         return line
-    replaced = "" if typed == THE_JOB else f" in place of {typed}"
-    return f"{line} For a run without trials, pass {choice.arguments}{replaced}."
+    return f"{line} For a run without trials, pass {choice.arguments}{in_place_of(typed)}."
 
 
 def changed_without_trial(exchange: str, arguments: str, typed: str, number: int) -> str:

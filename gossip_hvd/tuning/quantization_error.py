@@ -58,6 +58,9 @@ WINDOW, HISTORY = 8, 32
 """The errors are those of so many of the latest sampled steps; the RMS also remembers earlier ones,
 as Adam does."""
 
+UNEVEN = 2.0
+"""The weight of a plain codec's error under Adam: it falls on a few values, which stop learning."""
+
 FIRST_STEP = 1 / 64
 """The weight of the error that a normalized codec has in its first step."""
 
@@ -109,7 +112,8 @@ class GradientSamples:
             return math.nan
         counted = self._is_counted.any(axis=1)
         errors = (self._is_counted * self._weighted_error(there, back)).sum(axis=1)[counted]
-        return float(np.max(errors / self._tolerated.sum(axis=1)[counted]))
+        weight = 1.0 if self._is_linear or isinstance(there, Normalized) else UNEVEN
+        return weight * float(np.max(errors / self._tolerated.sum(axis=1)[counted]))
 
     def slowdown(self, there: Codec, back: Codec) -> float:
         """Return that of the codecs; 0 for an optimizer that divides by no second moment."""

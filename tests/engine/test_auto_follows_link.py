@@ -168,7 +168,8 @@ def test_the_steps_of_a_delayed_all_reduce_are_still_timed():
 def test_it_says_once_where_only_the_sparse_recipe_would_do():
     job = TunedJob(2.0, cluster=2, compute=0.05).train(2 * TRIAL)
     assert job.choice[1] == "int4"
-    assert job.train(4 * TRIAL).said.count(ONLY_SPARSE.format(typed="recipe='auto'")) == 1
+    advice = ONLY_SPARSE.format(in_place=" in place of recipe='auto'")
+    assert job.train(4 * TRIAL).said.count(advice) == 1
 
 
 def test_a_checkpoint_keeps_the_choice_and_the_values():

@@ -91,11 +91,14 @@ class Announcer:
         may_be_minor = self._lines < MOST_LINES or not review.job.chooses_method
         if causes or (is_new and (may_be_minor or choice.gossips != has_gossiped)):
             self._lines += 1
-            self._say(" ".join([messages.announcement(choice, before, self._typed), *causes]))
+            others = {one.method for one in state.candidates if one.method and one != kept}
+            is_forced = review.evidence.forbids_gossip and others <= ruled_out
+            line = messages.announcement(choice, before, self._typed, is_forced=is_forced)
+            self._say(" ".join([line, *causes]))
         is_too_slow = messages.needs_sparse(kept, state.timings[kept], review.job.nodes)
         if is_too_slow and not self._has_named_sparse:
             self._has_named_sparse = True
-            self._say(messages.ONLY_SPARSE.format(typed=self._typed))
+            self._say(messages.ONLY_SPARSE.format(in_place=messages.in_place_of(self._typed)))
 
     def _causes(self, state: PolicyState, review: Review, *, is_relevant: bool) -> list[str]:
         """Return a sentence for each finding that has changed the choice, once."""

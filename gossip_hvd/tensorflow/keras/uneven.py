@@ -30,8 +30,9 @@ class _Lengths:
             messages.warn(
                 "uneven steps",
                 f"rank {a} has {first} batches in an epoch of fit, and rank {b} has {second}. The "
-                "one with more will wait for the other, unless hvd.join() is the next call that "
-                "needs all ranks. Otherwise give fit the same steps_per_epoch on all ranks.",
+                "one with more will wait for the other, unless fit merges the replicas of gossip, "
+                "or hvd.join() is the next call that needs all ranks. Otherwise give fit the same "
+                "steps_per_epoch on all ranks.",
                 where="job",
             )
 
