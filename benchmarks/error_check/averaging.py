@@ -16,7 +16,7 @@ from gossip_hvd.compression.codec import Side, key_of
 from gossip_hvd.compression.normalized import Normalized
 from gossip_hvd.engine.arithmetic import running_rms
 from gossip_hvd.methods import RoundedAllReduce
-from gossip_hvd.tuning.config import ALL_REDUCES, EXACT
+from gossip_hvd.tuning.config import ALL_REDUCES, EXACT, ruled_out_by_default
 from gossip_hvd.tuning.quantization_error import HISTORY, LIMIT, WINDOW, GradientSamples
 
 QUANTIZED = {
@@ -57,7 +57,8 @@ class Averaging:
         self._squares, self._learnt = np.zeros(size, np.uint16), 0
         self._window: deque[Array] = deque(maxlen=HISTORY)
         self.choices: list[str] = []
-        self.excesses = {name: 0.0 for name in QUANTIZED if fixed in ("", name)}
+        names = {fixed} if fixed else QUANTIZED.keys() - ruled_out_by_default(nodes)
+        self.excesses = {name: 0.0 for name in QUANTIZED if name in names}
         self.fits_from: dict[str, int] = {}
 
     def add(self, node: int, loss: torch.Tensor) -> None:

@@ -43,9 +43,8 @@ from gossip_hvd.methods import AllReduce, Method
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.methods.recipes import BASELINE
 from gossip_hvd.transport.recorder import Recorder
-from gossip_hvd.tuning.config import ALL_REDUCES, FEW_BITS, LOSSY
+from gossip_hvd.tuning.config import ALL_REDUCES, LOSSY, ruled_out_by_default
 from gossip_hvd.tuning.messages import NO_METHOD
-from gossip_hvd.tuning.steps_needed import FEW_BITS_BY_DEFAULT
 
 _counter = itertools.count()
 
@@ -328,8 +327,8 @@ class Model:
         has_host = self.host.library() is not None
         if limit == BASELINE:
             evidence.impose(LOSSY.union(ALL_REDUCES if has_host else ()))
-        elif limit and len(self.session.cluster.nodes) not in FEW_BITS_BY_DEFAULT:
-            evidence.impose(FEW_BITS)
+        elif limit:
+            evidence.impose(ruled_out_by_default(len(self.session.cluster.nodes)))
         if self.options.forbids_gossip:
             evidence.bar_gossip("" if limit == BASELINE else NO_METHOD)
         if name in COMPRESSORS.values():

@@ -21,8 +21,14 @@ HOST_ALL_REDUCES = {HOST: HostAllReduce(), HOST_FP16: HostAllReduce(fp16=True)}
 LOSSY = frozenset({HOST_FP16, *ALL_REDUCES} - {EXACT})
 """The all-reduces that round gradients."""
 
-FEW_BITS = LOSSY - {HOST_FP16, "accurate"}
-"""Those that have fewer than 7 bits."""
+STUDIED_NODES = {"accurate-4": range(17), "normalized-4": range(17), "five-levels": range(4, 17)}
+"""The numbers of nodes on which ``benchmarks.kinds`` shows Horovod's loss after equally many steps,
+for the all-reduces in fewer than 7 bits."""
+
+
+def ruled_out_by_default(nodes: int) -> frozenset[str]:
+    """Return the all-reduces that a script without a method never gets on so many nodes."""
+    return frozenset(name for name, studied in STUDIED_NODES.items() if nodes not in studied)
 
 
 class HostLibrary(NamedTuple):

@@ -21,7 +21,12 @@ from gossip_hvd.methods.rounded_allreduce import RoundedAllReduce
 from gossip_hvd.tuning.config import ALL_REDUCES, HOST_FP16, ExchangeConfig
 from gossip_hvd.tuning.measurements import Lateness, RecentSteps
 from gossip_hvd.tuning.rule import BRIEF
-from gossip_hvd.tuning.steps_needed import OptimizerKind, gossip_steps, worst_gossip_steps
+from gossip_hvd.tuning.steps_needed import (
+    OptimizerKind,
+    gossip_steps,
+    long_run_steps,
+    worst_gossip_steps,
+)
 
 FORWARD = 1 / 3
 """The part of a step's computation that comes before backward."""
@@ -106,13 +111,16 @@ class StepModel(NamedTuple):
         optimizer = OptimizerKind.SGD if self.split else self.optimizer
         steps = worst_gossip_steps if self.chooses_method else gossip_steps
         rules, delayed = self.drift_correction, config.is_delayed
-        return steps(
+        needed = steps(
             self.nodes,
             optimizer,
             delayed=delayed,
             one_peer=config.has_one_peer,
             drift_correction=bool(rules.momentum) if delayed else rules.shares_second_moment,
         )
+        if self.chooses_method and self.late is None:
+            return min(needed, long_run_steps(self.nodes, optimizer))
+        return needed
 
     def allows(self, config: ExchangeConfig) -> bool:
         """Whether these options are a candidate: one peer is only if nodes are late.

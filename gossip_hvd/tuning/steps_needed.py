@@ -72,9 +72,13 @@ DRIFT_CORRECTION_PAYS = 8
 """From so many nodes on, that option saves a tenth of the steps or more in the mean over tasks,
 which is about what it adds to a step that the processor limits."""
 
-GOSSIP_BY_DEFAULT, FEW_BITS_BY_DEFAULT = range(4, 9), range(17)
-"""The numbers of nodes on which ``benchmarks.kinds`` shows Horovod's loss after equally many steps,
-for gossip and for all-reduces in fewer than 7 bits. Only there may the default choose them."""
+GOSSIP_BY_DEFAULT = range(4, 9)
+"""The numbers of nodes on which ``benchmarks.kinds`` shows Horovod's loss after equally many steps
+of gossip. Only there may the default choose it."""
+
+LONG_RUN_STEPS = {4: 1.11, 8: 1.08, 16: 1.22}
+"""The multiples of corrected gossip in the worst kinds of job with noise, in that study's runs of
+1,500 steps. The tables above are from runs of up to 200, in which gossip is still catching up."""
 
 FEWEST_MEASURED, MOST_MEASURED = 4, 64
 """The smallest and the largest number of nodes in these studies."""
@@ -111,6 +115,12 @@ def worst_gossip_steps(nodes: float, optimizer: OptimizerKind, **options: bool) 
     nodes = max(nodes, FEWEST_MEASURED)
     further_steps = gossip_steps(nodes, optimizer, **options) - 1
     return 1 + WORST_TASK * further_steps
+
+
+def long_run_steps(nodes: float, optimizer: OptimizerKind) -> float:
+    """Return that multiple in long runs among punctual nodes; infinite if it was not measured."""
+    is_measured = optimizer is not OptimizerKind.ADAPTIVE and nodes <= max(LONG_RUN_STEPS)
+    return multiple_on(LONG_RUN_STEPS, nodes) if is_measured else math.inf
 
 
 def multiple_on(measured: ByNodes, nodes: float) -> float:

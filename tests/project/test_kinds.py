@@ -26,6 +26,7 @@ from benchmarks.kinds.cases import (
 from benchmarks.kinds.seconds import LAG, speed_up, timed_cases
 from benchmarks.papers.cases import Case, read_runs, store_run
 from benchmarks.papers.entrants import DEFAULT
+from gossip_hvd.tuning.steps_needed import LONG_RUN_STEPS
 from tools.tables import outdated
 
 CHOICES = [["allreduce", 4], ["accurate", 100], ["five-levels", LONG - 104]]
@@ -126,3 +127,11 @@ def test_no_stored_run_of_the_default_is_evidently_above_its_limit(kind, steps):
     assert by_seed(DEFAULT, kind, steps)[0] in runs
     gap = report.loss_gap(runs, DEFAULT, kind, steps)
     assert gap.mean - gap.half <= LIMITS[steps]
+
+
+@pytest.mark.parametrize("nodes", LONG_RUN_STEPS)
+def test_the_policy_counts_gossips_steps_as_the_long_runs_have_them(nodes):
+    runs = read_runs(SAVED)
+    kinds = (k for k in KINDS if k != "fit" and by_seed(GOSSIP, k, LONG, nodes)[0] in runs)
+    worst = max(report.gossip_steps(runs, kind, nodes) for kind in kinds)
+    assert LONG_RUN_STEPS[nodes] == pytest.approx(worst, abs=0.01)

@@ -22,6 +22,7 @@ from gossip_hvd.adapter.checks.shared_updates import SharedUpdates
 from gossip_hvd.adapter.checks.short_steps import ShortSteps
 from gossip_hvd.adapter.checks.slow_machines import SlowMachines
 from gossip_hvd.adapter.checks.surplus_rounds import SurplusRounds
+from gossip_hvd.adapter.checks.vanishing_gradients import VanishingGradients
 from gossip_hvd.adapter.sampling.gathering import SampleGatherer
 from gossip_hvd.adapter.sampling.sampler import StepSampler
 from gossip_hvd.job.context import Session
@@ -35,6 +36,7 @@ CHECKS: tuple[type[Check], ...] = (
     WeightEdits,
     BentGradients,
     DataSkew,
+    VanishingGradients,
     ShortSteps,
     RareRows,
     QuantizationError,

@@ -162,3 +162,15 @@ def test_short_epochs_and_other_numbers_of_nodes_forbid_it(me: Rank) -> None:
         with mock.patch.object(gossip_permit, "GOSSIP_BY_DEFAULT", [4]):
             Training(me).fit(50)
     assert "crossover" not in methods
+
+
+@on_ranks(GRAPH)
+def test_gossip_ends_when_the_gradients_vanish(me: Rank) -> None:
+    with gossip_pays() as (methods, told), warned(me):
+        run = Training(me, keras.optimizers.Adam(1e-4))
+        x = run.random.normal(size=(ROWS * 240, WIDTH)).astype(np.float32)
+        shrinking = np.geomspace(1, 1e-3, len(x)).clip(max=0.1)
+        run.model.fit(x, x, ROWS, sample_weight=shrinking, shuffle=False, verbose=0)
+    assert "crossover" in methods
+    assert "crossover" not in methods[-20:]
+    assert me.rank or "the gradients keep shrinking" in " ".join(told)

@@ -116,7 +116,7 @@ def test_skew_is_found_before_any_gossip_also_without_checks(me: Rank) -> None:
         with slow_link(*SLOW) as told, warned(me), mock.patch.dict(os.environ, environ):
             run = Training(me, skew=1.0, method=None).train(2 * TRIAL)
         assert run.is_equal_everywhere
-        assert run.gossip.method.options() == {"bits": 7, "levels": 5}
+        assert run.gossip.method.name == "rounded_allreduce"
         assert sum("since the nodes' data differ" in line for line in told) == (me.rank == 0)
 
 

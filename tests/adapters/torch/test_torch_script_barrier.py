@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import torch
 from academic import mlp, sgd
 from late_calls import STEPS, late_calls, line_with
@@ -68,8 +70,10 @@ def test_every_operation_over_all_ranks_is_counted_at_its_line(me: Rank) -> None
     more = [("barrier", lambda: ddp.barrier()), ("broadcast", lambda: ddp.broadcast(1))]
     for name, call in [*calls.items(), *more]:
         totals.clear()
+        time.sleep(0.05 * me.rank)  # A call that Horovod has finished already is no wait.
         call()
-        assert [*totals] == [f"{__file__}:{call.__code__.co_firstlineno} ({name})"]
+        line = f"{__file__}:{call.__code__.co_firstlineno} ({name})"
+        assert [*totals] == [line] or (me.rank and not totals)
 
 
 @on_ranks([Job(2)])
