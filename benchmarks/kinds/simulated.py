@@ -10,22 +10,19 @@ import torch
 from torch.nn.modules.batchnorm import _BatchNorm
 
 from benchmarks.error_check.averaging import Averaging
-from benchmarks.kinds.cases import GOSSIP, HOROVOD
+from benchmarks.kinds.cases import GOSSIP
 from benchmarks.kinds.jobs import JOBS, Batch, Job
 from benchmarks.papers.cases import Case, Run
-from gossip_hvd.adapter.sampling.gathering import PERIOD
+from benchmarks.papers.entrants import DEFAULT
 from gossip_hvd.analysis.simulation.optimizers import SGD, Adam, Optimizer
-from gossip_hvd.analysis.simulation.problems.problem import Score, Weights, layout_for, tensors
+from gossip_hvd.analysis.simulation.problems.problem import Score, Weights, layout_for
 from gossip_hvd.analysis.simulation.study import SimulatedTraining
 from gossip_hvd.buffer.blocks import BLOCKS
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.buffer.sampling import places_in
 from gossip_hvd.methods import Crossover
 from gossip_hvd.methods.drift_correction import DriftCorrection
-from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, VARIANCE
 from gossip_hvd.simulate import VectorSimulation
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.tuning.gradient_trend import GradientTrend
 from gossip_hvd.tuning.steps_needed import DRIFT_CORRECTION_PAYS
 
 
@@ -71,20 +68,17 @@ class Nodes:
     def gradients(self, weights: Weights, step: int, out: Weights) -> Array:
         """See ``Problem``."""
         for node, batch in enumerate(self.batches()):
-            found = torch.autograd.grad(
-                self.with_weights(weights, node)(*batch), [*self.job.parameters()]
-            )
+            found = torch.autograd.grad(self._with(weights, node)(*batch), [*self.job.parameters()])
             for name, gradient in zip(self.shapes, found, strict=True):
                 out[name][node] = gradient.numpy()
         return np.zeros(len(self._generators))
 
     def score(self, weights: Weights) -> Score:
         """Return the test loss of the first of these models."""
-        self.with_weights(weights, 0)
+        self._with(weights, 0)
         return Score(np.array([self.test_loss()]))
 
-    def with_weights(self, weights: Weights, node: int) -> Job:
-        """Return the model with this node's weights."""
+    def _with(self, weights: Weights, node: int) -> Job:
         for name, parameter in self.job.named_parameters():
             parameter.data = torch.from_numpy(weights[name][node])
         return self.job
@@ -103,22 +97,20 @@ def simulate(case: Case) -> Run:
     """Return the test loss, and for the default the all-reduces that its steps have had."""
     torch.set_num_threads(1)
     nodes = Nodes(case)
-    optimizer = nodes.job.optimizer()
-    first = _gossip(nodes, case, optimizer) if case.entrant == GOSSIP else 0
-    return _all_reduce(nodes, case, optimizer, first) | {"steps of gossip": first}
+    return _gossip(nodes, case) if case.entrant == GOSSIP else _all_reduce(nodes, case)
 
 
 def _rate(job: Job, case: Case, step: int) -> float:
     return job.rate * job.rate_factor((step + 0.5) / case.steps)
 
 
-def _all_reduce(nodes: Nodes, case: Case, optimizer: torch.optim.Optimizer, first: int) -> Run:
-    job = nodes.job
+def _all_reduce(nodes: Nodes, case: Case) -> Run:
+    job, optimizer = nodes.job, nodes.job.optimizer()
     is_linear = isinstance(optimizer, torch.optim.SGD)
     averaging = Averaging([*job.parameters()], case.ranks, is_linear=is_linear)
-    for step in range(first, case.steps):
+    for step in range(case.steps):
         optimizer.param_groups[0]["lr"] = _rate(job, case, step)
-        if case.entrant != HOROVOD:
+        if case.entrant == DEFAULT:
             for node, batch in enumerate(nodes.batches()):
                 averaging.add(node, job(*batch))
             averaging.average()
@@ -132,18 +124,15 @@ def _all_reduce(nodes: Nodes, case: Case, optimizer: torch.optim.Optimizer, firs
     return {"loss": nodes.test_loss(), "choices": choices}
 
 
-def _gossip(nodes: Nodes, case: Case, later: torch.optim.Optimizer) -> int:
-    """Gossip as the default does on a slow link, and merge; return after how many steps.
-
-    If the gradients vanish, gossip ends early, and the optimizer ``later`` gets its state.
-    """
+def _gossip(nodes: Nodes, case: Case) -> Run:
+    """Train as ``method="auto"`` gossips on a slow link; the loss is the merged model's."""
     job, kinds = nodes.job, {"SGD": SGD, "Adam": Adam, "RMSprop": RMSprop}
-    optimizer: Optimizer = kinds[type(later).__name__]()
+    optimizer: Optimizer = kinds[type(job.optimizer()).__name__]()
     rules = DriftCorrection.for_optimizer(optimizer.name, optimizer.momentum)
     simulation = VectorSimulation(
         Cluster.grouped(case.ranks, 1),
         Crossover(),
-        layout := layout_for(nodes, BLOCKS),
+        layout_for(nodes, BLOCKS),
         seed=case.seed,
         slots=optimizer.slots,
         timing="delayed",
@@ -154,22 +143,6 @@ def _gossip(nodes: Nodes, case: Case, later: torch.optim.Optimizer) -> int:
     training = SimulatedTraining(
         simulation, nodes, optimizer, lambda step: _rate(job, case, step), lr_correction=True
     )
-    trend, gradients = GradientTrend(), tensors(nodes, layout, simulation.values(GRADIENTS))
-    for steps, _ in enumerate(training.run(case.steps, every=case.steps), 1):
-        if steps % PERIOD == 0 and steps < case.steps and trend.add(_sample(gradients)):
-            break
-    nodes.with_weights(tensors(nodes, layout, simulation.mean()[None]), 0)
-    if steps < case.steps:
-        assert isinstance(later, torch.optim.Adam), "only its state can be handed over"
-        for slot, key in ((MOMENTUM, "exp_avg"), (VARIANCE, "exp_avg_sq")):
-            means = tensors(nodes, layout, simulation.values(slot).mean(axis=0, keepdims=True))
-            for name, parameter in job.named_parameters():
-                mean = torch.from_numpy(means[name][0])
-                later.state[parameter] |= {key: mean, "step": torch.tensor(float(steps))}
-    return steps
-
-
-def _sample(gradients: Weights) -> Array:
-    """Return the values that a job's checks see, by node, tensor and place."""
-    flat = (values.reshape(len(values), -1) for values in gradients.values())
-    return np.stack([values[:, places_in(values.shape[1])] for values in flat], axis=1)
+    *_, last = training.run(case.steps, every=case.steps)
+    assert last is not None
+    return {"loss": last.merged_loss}

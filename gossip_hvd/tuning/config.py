@@ -15,13 +15,13 @@ from gossip_hvd.tuning.choices import CHOICES, ONE_SEGMENT
 ALL_REDUCES = {row.name: row for row in CHOICES if row.method.needs.replicated}
 """The rows of the table of choices that average gradients, by name; the exact one is first."""
 
-HOST, HOST_FP16, EXACT = "host", "host-fp16", "allreduce"
+HOST, HOST_FP16, EXACT, FIVE_LEVELS = "host", "host-fp16", "allreduce", "five-levels"
 HOST_ALL_REDUCES = {HOST: HostAllReduce(), HOST_FP16: HostAllReduce(fp16=True)}
 
 LOSSY = frozenset({HOST_FP16, *ALL_REDUCES} - {EXACT})
 """The all-reduces that round gradients."""
 
-STUDIED_NODES = {"accurate-4": range(17), "normalized-4": range(17), "five-levels": range(4, 17)}
+STUDIED_NODES = {"accurate-4": range(17), "normalized-4": range(17), FIVE_LEVELS: range(4, 17)}
 """The numbers of nodes on which ``benchmarks.kinds`` shows Horovod's loss after equally many steps,
 for the all-reduces in fewer than 7 bits."""
 

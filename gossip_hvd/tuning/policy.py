@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from gossip_hvd.tuning.config import EXACT, LOSSY, ExchangeConfig
+from gossip_hvd.tuning.config import EXACT, FIVE_LEVELS, LOSSY, ExchangeConfig
 from gossip_hvd.tuning.estimates import Estimates
 from gossip_hvd.tuning.evidence import Evidence
 from gossip_hvd.tuning.measurements import RecentSteps
@@ -265,7 +265,9 @@ def _obey_evidence(state: PolicyState, review: Review, estimates: Estimates) -> 
 
 def _is_allowed(config: ExchangeConfig, review: Review) -> bool:
     if review.job.chooses_method and not config.method:
-        return not review.evidence.forbids_gossip
+        # Five levels fit once the batches' noise limits the loss, and so does gossip's error.
+        is_too_early = review.job.is_default and FIVE_LEVELS in review.evidence.unproven
+        return not (review.evidence.forbids_gossip or is_too_early)
     return config.method not in review.evidence.ruled_out | review.evidence.unproven
 
 

@@ -58,7 +58,7 @@ from gossip_hvd.tuning.config import (
 from gossip_hvd.tuning.evidence import Evidence, EvidenceRecord
 from gossip_hvd.tuning.findings import Finding
 from gossip_hvd.tuning.measurements import SMALLEST, Lateness, RecentSteps
-from gossip_hvd.tuning.messages import METHOD_AUTO, MeasuredChoice
+from gossip_hvd.tuning.messages import METHOD_AUTO, THE_JOB, MeasuredChoice
 from gossip_hvd.tuning.policy import TRIAL, PolicyState, Review
 from gossip_hvd.tuning.probing import FEW_BYTES
 from gossip_hvd.tuning.rule import is_notable
@@ -254,6 +254,7 @@ class Tuner:
             values=values,
             nodes=len(ctx.nodes),
             optimizer=self.optimizer,
+            is_default=auto is not None and auto.typed == THE_JOB,
             chooses_method=self._chooses_method,
             gossip_overlaps=auto is None or auto.gossip_overlaps,
             compresses=ctx.fp16,

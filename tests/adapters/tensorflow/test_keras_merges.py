@@ -38,7 +38,10 @@ class Training:
 
     def fit(self, steps, **arguments):
         x = self.random.normal(size=(ROWS * steps, WIDTH)).astype(np.float32)
-        return self.model.fit(x, x, batch_size=ROWS, verbose=0, **arguments).history
+        return self.model.fit(x, self.noisy(x), ROWS, verbose=0, **arguments).history
+
+    def noisy(self, x):
+        return x + self.random.normal(0, 10, x.shape).astype(np.float32)
 
     @property
     def weights(self):
@@ -170,7 +173,16 @@ def test_gossip_ends_when_the_gradients_vanish(me: Rank) -> None:
         run = Training(me, keras.optimizers.Adam(1e-4))
         x = run.random.normal(size=(ROWS * 240, WIDTH)).astype(np.float32)
         shrinking = np.geomspace(1, 1e-3, len(x)).clip(max=0.1)
-        run.model.fit(x, x, ROWS, sample_weight=shrinking, shuffle=False, verbose=0)
+        run.model.fit(x, run.noisy(x), ROWS, sample_weight=shrinking, shuffle=False, verbose=0)
     assert "crossover" in methods
     assert "crossover" not in methods[-20:]
     assert me.rank or "the gradients keep shrinking" in " ".join(told)
+
+
+@on_ranks(GRAPH)
+def test_it_waits_until_noise_limits_the_loss(me: Rank) -> None:
+    with gossip_pays() as (methods, _), warned(me):
+        run = Training(me, keras.optimizers.Adam(1e-4))
+        x = run.random.normal(size=(64 * 60, WIDTH)).astype(np.float32)
+        run.model.fit(x, x, 64, verbose=0)
+    assert "crossover" not in methods
