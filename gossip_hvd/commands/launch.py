@@ -63,7 +63,7 @@ def run(given: argparse.Namespace) -> int:
         )
     # Only sites may differ in size, so such hosts are a site each.
     is_flat = isinstance(declared, str) and len({ranks_of([h], given.ranks) for h in hosts}) == 1
-    with variables({f"{PREFIX}SECRET": setting("SECRET") or launch_secret()}):
+    with variables({f"{PREFIX}SECRET": setting("SECRET") or launch_secret(job)}):
         if is_flat:
             nodes = _nodes(given, program, hosts, job, running)
         else:

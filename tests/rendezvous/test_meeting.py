@@ -306,16 +306,18 @@ def test_the_command_makes_a_secret_that_is_neither_shown_nor_sent(monkeypatch, 
     assert secret.strip() not in f"{capsys.readouterr()}{shared_settings()}"
 
 
-def test_launch_keeps_its_secret_in_a_private_file(tmp_path, monkeypatch) -> None:
+def test_launch_derives_each_jobs_secret_from_a_private_key(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", f"{tmp_path}")
-    secret = launch_secret()
+    secret = launch_secret(1)
     (file,) = (tmp_path / "gossip_hvd").iterdir()
-    assert (launch_secret(), stat.S_IMODE(file.stat().st_mode)) == (secret, 0o600)
+    assert (launch_secret(1), stat.S_IMODE(file.stat().st_mode)) == (secret, 0o600)
+    assert secret not in (launch_secret(2), file.read_text().strip())
     os.chmod(file, 0o644)
-    assert launch_secret() != secret
+    assert launch_secret(1) != secret
 
 
 def test_launch_ignores_a_relative_cache_folder(tmp_path, monkeypatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", "cache")
     monkeypatch.setenv("HOME", f"{tmp_path}")
-    assert launch_secret() == (tmp_path / ".cache/gossip_hvd/launch-secret").read_text().strip()
+    launch_secret(1)
+    assert (tmp_path / ".cache/gossip_hvd/launch-key").exists()
