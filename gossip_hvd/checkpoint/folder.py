@@ -176,26 +176,35 @@ def finished(directory: Path) -> list[int]:
     return [n for n in numbers(directory) if os.path.lexists(directory / name_of(n) / MANIFEST)]
 
 
-def prune(directory: Path, newest: int, keep: int, everywhere: Collection[int]) -> None:
-    """Delete old checkpoints, and keep the last finished ones.
+def prune(directory: Path, newest: Manifest, keep: int, everywhere: Collection[int]) -> None:
+    """Delete a training's old checkpoints, and keep its last finished ones.
 
     If each node has its own disk, some may lack a checkpoint that others have. So the last ones
     that are finished on all nodes are kept too: only these can be restored.
 
     Args:
         directory: the directory of all checkpoints.
-        newest: number of the checkpoint that has just been finished; later ones are not touched.
+        newest: of the one that has just been finished. Later ones, and other runs', stay.
         keep: how many finished ones to keep, ``newest`` included.
         everywhere: numbers of those that are finished on all nodes.
     """
+    own = {n for n in numbers(directory) if _is_earlier_of_run(directory, n, newest)}
     kept: set[int] = set()
     for known in (finished(directory), everywhere):
-        before = sorted(n for n in known if n < newest)
+        before = sorted(own.intersection(known))
         kept.update(before[max(0, len(before) - (keep - 1)) :])
-    for number in (n for n in numbers(directory) if n < newest):
-        if number not in kept:
-            remove(directory, number)
+    for number in sorted(own - kept):
+        remove(directory, number)
     _sync(directory)
+
+
+def _is_earlier_of_run(directory: Path, number: int, newest: Manifest) -> bool:
+    if not newest.run <= number < newest.number:
+        return False
+    try:
+        return read_manifest(directory, number).run == newest.run
+    except CheckpointError:  # It was never finished, or is damaged.
+        return True
 
 
 # Reading ---------------------------------------------------------------------------------------

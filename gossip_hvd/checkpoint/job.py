@@ -5,7 +5,8 @@ generators, batch norm's statistics and the shares of a method's arrays differ. 
 several ranks of a node have is written once. All ranks of a node write into one file; its first
 rank creates the file, reads it back and renames it. After each stage all ranks compare results: a
 full disk on one node is an error on every rank, and the unfinished checkpoint is deleted. Older
-checkpoints are deleted only when every rank has read its state from the new one.
+checkpoints are deleted only when every rank has read its state from the new one, and only those of
+the same *run*: the training that has saved them, also after it was restored from one of them.
 
 If nodes are sites, each machine takes the place of a node here: they need not share a disk.
 """
@@ -39,6 +40,9 @@ from gossip_hvd.topology.nodes import Cluster
 
 SAVE, RESTORE = "save_checkpoint", "restore"
 T = TypeVar("T")
+
+runs: dict[Path, int] = {}
+"""By directory, ``Manifest.run`` of what this process has last saved there or restored."""
 
 
 @dataclass(frozen=True)
@@ -112,7 +116,7 @@ def save(party: Party, directory: Path, content: Callable[[], Content], keep: in
         party: the ranks that save.
         directory: on a disk that all nodes share, or on a disk of each node.
         content: returns what this rank saves; called here, so that all ranks see its errors.
-        keep: how many finished checkpoints to keep.
+        keep: how many finished checkpoints of this run to keep.
 
     Returns:
         The folder of the new checkpoint.
@@ -123,6 +127,8 @@ def save(party: Party, directory: Path, content: Callable[[], Content], keep: in
     """
     mine, seen = party.together(SAVE, lambda: (content().for_header(), Directory.of(directory)))
     number, ranks = _next_number(party, seen), _gathered(party, mine)
+    known = gather_values(party.world, runs.get(directory), SAVE)  # A new node knows of none.
+    run = next((one for one in known if one is not None and one < number), number)
     header, places = party.together(SAVE, lambda: lay_out(ranks))
     draft = Draft(directory, number, party.node)
     pieces = (
@@ -135,14 +141,15 @@ def save(party: Party, directory: Path, content: Callable[[], Content], keep: in
         party.together(SAVE, lambda: _read_back(party, directory, number, mine))
         files, everywhere = _files(party, found)
         machines = party.writers.nodes if party.cluster.machines else ()
-        whole = Manifest(number, party.cluster.nodes, files, machines)
+        whole = Manifest(number, party.cluster.nodes, files, machines, run)
         party.leaders(SAVE, lambda: draft.commit(whole))
     except CheckpointError:
         # All ranks raise this error together. After any other error, such as an interrupt of one
         # rank, the checkpoint may be complete, and other ranks may be deleting older ones.
         _forget(party, directory, number)
         raise
-    party.leaders(SAVE, lambda: folder.prune(directory, number, keep, everywhere))
+    runs[directory] = run
+    party.leaders(SAVE, lambda: folder.prune(directory, whole, keep, everywhere))
     return directory / folder.name_of(number)
 
 

@@ -43,12 +43,14 @@ class Manifest:
         nodes: the world ranks of each node of the job that wrote it.
         files: the file of each of ``writers``.
         machines: if the nodes were sites, the world ranks of each machine.
+        run: the number of the first checkpoint of the training that wrote it; 0 if that is unknown.
     """
 
     number: int
     nodes: tuple[tuple[int, ...], ...]
     files: tuple[File, ...]
     machines: tuple[tuple[int, ...], ...] = ()
+    run: int = 0
 
     @property
     def writers(self) -> tuple[tuple[int, ...], ...]:
@@ -78,6 +80,7 @@ class Manifest:
             "version": VERSION if self.machines else 2,
             "written_by": f"gossip_hvd {__version__}",
             "number": self.number,
+            "run": self.run,
             "nodes": self.nodes,
             **({"machines": self.machines} if self.machines else {}),
             "files": entries,
@@ -126,7 +129,9 @@ def parse(data: bytes, number: int) -> Manifest:
     if not isinstance(listed, list) or len(listed) != len(machines or nodes):
         raise CheckpointError("its manifest does not name one file for each node.")
     files = tuple(_file(entry, i) for i, entry in enumerate(listed))
-    return Manifest(number, nodes, files, machines)
+    if type(run := content.get("run", 0)) is not int:
+        raise CheckpointError(f"its manifest has the run {run!r:.40}.")
+    return Manifest(number, nodes, files, machines, run)
 
 
 def _nodes(value: Any) -> tuple[tuple[int, ...], ...]:

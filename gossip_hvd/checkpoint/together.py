@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.checkpoint.job import RESTORE, Found, Party, newest
+from gossip_hvd.checkpoint.job import RESTORE, Found, Party, newest, runs
 from gossip_hvd.checkpoint.sites import Restore
 from gossip_hvd.job import session
 from gossip_hvd.topology.sites import AUTO
@@ -70,6 +70,7 @@ def load_newest(
             return None
         state, merged = party.together(RESTORE, lambda: read(party, found))
         party.together(RESTORE, lambda: load(state, found))
+        runs[directory] = found.whole.run
         return party, found, state, merged
 
     return None if session.current().roster.joins_sites else with_all_ranks(attempt)

@@ -582,3 +582,15 @@ def test_state_that_is_not_plain_is_refused_by_name() -> None:
     ):
         with pytest.raises(CheckpointError, match=message):
             flatten(value, (np.ndarray,))
+
+
+def test_a_training_prunes_only_its_own_checkpoints_also_after_a_restart(tmp_path: Path) -> None:
+    for _ in range(2):
+        saved(tmp_path, 0, keep=2)
+    del job.runs[tmp_path]  # Another program saves there.
+    for _ in range(3):
+        saved(tmp_path, 1, keep=2)
+    assert folder.numbers(tmp_path) == [0, 1, 3, 4]
+    job.runs[tmp_path] = newest(PARTY, tmp_path).whole.run  # as a restore does
+    saved(tmp_path, 1, keep=1)
+    assert folder.numbers(tmp_path) == [0, 1, 5]

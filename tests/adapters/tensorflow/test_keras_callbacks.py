@@ -488,3 +488,26 @@ def test_the_logged_distance_is_an_estimate_that_waits_for_no_round(me: Rank) ->
     nodes = np.array(assert_nodes_agree(me, model))
     exact = np.sqrt(np.square(nodes - nodes.mean(axis=0)).sum() / len(nodes))
     assert record.logs[-1]["consensus_distance"] == pytest.approx(exact, rel=0.1)
+
+
+@on_ranks(on(BOTH[:1], [Job(2)]))
+def test_a_second_training_neither_takes_nor_deletes_the_files_of_the_first(me: Rank) -> None:
+    folder = shared(me, "folds")
+    best = folder / "best.weights.h5"
+
+    def callbacks(**options):
+        return [
+            hvd.callbacks.GossipCheckpoint(folder, keep=1, **options),
+            hvd.callbacks.BestModelCheckpoint("loss", save_weights_only=True, filepath=best),
+        ]
+
+    model = trained(me, sgd(), epochs=2, callbacks=callbacks())
+    me.settle()
+    first = best.read_bytes()
+    with pytest.raises(ConfigError, match="a directory of its own"):
+        trained(me, sgd(), epochs=2, callbacks=callbacks())
+    assert model.fit(*data(me.rank), verbose=0, callbacks=callbacks()[:1]).epoch == [0]
+    trained(me, sgd(), epochs=2, callbacks=callbacks(resume=False))
+    me.settle()
+    assert sorted(one.name[-1] for one in folder.glob("checkpoint-*")) == ["2", "4"]
+    assert (folder / f"earlier-1-{best.name}").read_bytes() == first != best.read_bytes()

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import os
+import time
 import zipfile
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 import h5py  # type: ignore[import-untyped]  # Keras needs it too
@@ -27,15 +31,14 @@ SCORE = "gossip_hvd_score"
 class BestModelCheckpoint(ForEveryKeras, keras.callbacks.ModelCheckpoint):  # type: ignore[misc]
     """Save the model on rank 0 whenever a metric is better than ever before.
 
-    Put ``MetricAverageCallback`` before it, so that the metric is that of all ranks. The saved
-    model is rank 0's replica; with ``GossipCallback(merge=1)`` the metric is that of the merged
-    model.
+    Put ``MetricAverageCallback`` before it, so that the metric is that of all ranks.
 
     On machines that meet by address, the first rank of every machine saves such a file too, so
     that it outlives any one of them.
 
     A ``.keras`` or ``.h5`` file holds its score. A ``fit`` that begins after its first epoch, as
-    one that resumes does, replaces the file only by a better model.
+    one that resumes does, replaces the file only by a better model. The file of another training
+    is kept, under a name such as ``earlier-1-best.keras``.
 
     Args:
         monitor: the name of the metric.
@@ -81,6 +84,7 @@ class BestModelCheckpoint(ForEveryKeras, keras.callbacks.ModelCheckpoint):  # ty
         )
         self.filepath, self._mode = filepath, mode
         self._resumed: bool | None = None
+        self._made_at, self._owns_file = time.time(), False
 
     def set_model(self, model: Any) -> None:
         """Keras's ``set_model``, which comes before the training step is traced."""
@@ -122,29 +126,42 @@ class BestModelCheckpoint(ForEveryKeras, keras.callbacks.ModelCheckpoint):  # ty
         folder, name = os.path.split(path)
         draft = path if is_main else os.path.join(folder, f".machine{current.node}-{name}")
         self.filepath, self.verbose = draft, verbose if is_main else 0
+        numbers = {**(logs or {}), "epoch": epoch + 1, "batch": (batch or 0) + 1}
         try:
-            super()._save_model(epoch, batch, logs)
+            with self._keeping_earlier_file(path, numbers):
+                super()._save_model(epoch, batch, logs)
+                if self.best is not before:
+                    _write_score(draft, json.dumps({self.monitor: float(self.best)}))
+                if self.best is not before and not is_main:
+                    os.replace(draft.format(**numbers), path.format(**numbers))
         finally:
             self.filepath, self.verbose = path, verbose
-        if self.best is not before:
-            _write_score(draft, json.dumps({self.monitor: float(self.best)}))
-            if not is_main:
-                numbers = {**(logs or {}), "epoch": epoch + 1, "batch": (batch or 0) + 1}
-                os.replace(draft.format(**numbers), path.format(**numbers))
+
+    @contextmanager
+    def _keeping_earlier_file(self, pattern: str, numbers: dict[str, Any]) -> Iterator[None]:
+        """Within it, another training's file has a new name, which stays if one is saved."""
+        path, kept = Path(), None
+        with suppress(KeyError, FileNotFoundError):  # Keras reports a field that the logs lack.
+            path = Path(pattern.format(**numbers))
+            if not self._owns_file and path.is_file() and path.stat().st_mtime < self._made_at:
+                names = (path.with_name(f"earlier-{n}-{path.name}") for n in itertools.count(1))
+                kept = path.rename(next(name for name in names if not name.exists()))
+        try:
+            yield
+        finally:
+            if kept and path.exists():
+                self._owns_file = f"{path}" == f"{Path(pattern)}"
+                messages.show(f"{path} held the model of an earlier training, which is now {kept}.")
+            elif kept:
+                kept.rename(path)
 
     def _take_score_of_file(self) -> None:
-        """Count the saved model among those seen so far, or warn that it will be replaced."""
+        """Count the saved model among those seen so far, if its score is known."""
         known = self.best is not None and math.isfinite(self.best)
         score = _scores(self.filepath).get(self.monitor)
+        self._owns_file = known or score is not None
         if score is not None and (not known or self.monitor_op(score, self.best)):
             self.best = score
-        elif not known:
-            messages.warn(
-                "unknown best score",
-                f"BestModelCheckpoint does not know the {self.monitor} of {self.filepath}, and "
-                "replaces this file even by a worse model. Resume with "
-                "hvd.callbacks.GossipCheckpoint, or set the callback's attribute best before fit.",
-            )
 
 
 def _write_score(path: str, score: str) -> None:

@@ -7,10 +7,11 @@ numbers. ``gossip_hvd.checkpoint`` writes the files.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -41,8 +42,17 @@ from gossip_hvd.tensorflow.keras.saved import FORMAT, from_saved
 from gossip_hvd.tensorflow.keras.versions import version_of
 from gossip_hvd.tensorflow.variables import assign, dtype_name, without_tables
 
-_written: set[Path] = set()
-"""The checkpoints that this process has saved."""
+
+class FinishedFit(NamedTuple):
+    """A ``fit`` that has ended: its model, its ``epochs``, and whether it has saved."""
+
+    model: Callable[[], Any] = lambda: None
+    epochs: int = 0
+    has_saved: bool = False
+
+
+finished_fits: dict[Path, FinishedFit] = {}
+"""This program's last one in each directory."""
 
 PARTS = {"epoch", "gossip", "variables"}
 """What a rank saves; also ``monitors``, if ``fit`` has callbacks that watch a metric, and
@@ -52,11 +62,12 @@ PARTS = {"epoch", "gossip", "variables"}
 class GossipCheckpoint(Callback):
     """Save checkpoints during ``fit``, and go on from the newest when training begins.
 
-    Put it last in the list of callbacks. With the same nodes as before, a resumed training gives
-    the same weights, to the bit, as one that never stopped, if the training itself is deterministic
-    and the order of the data depends on the epoch only. Other nodes start from the mean of the old
-    ones. ``ModelCheckpoint``, ``EarlyStopping`` and ``ReduceLROnPlateau`` go on with their best
-    values and their patience.
+    Put it last in the list of callbacks, and give each model a directory of its own.
+
+    With the same nodes as before, a resumed training gives the same weights, to the bit, as one
+    that never stopped, if the training itself is deterministic and the order of the data depends on
+    the epoch only. Other nodes start from the mean of the old ones. ``ModelCheckpoint``,
+    ``EarlyStopping`` and ``ReduceLROnPlateau`` go on with their best values and their patience.
 
     The state of your own callbacks is not saved. When a job resumes within an epoch, it skips the
     finished batches, but callbacks still see them.
@@ -68,7 +79,7 @@ class GossipCheckpoint(Callback):
     Args:
         directory: of the checkpoints: one that all nodes see, or one on each node.
         every: the number of epochs between checkpoints.
-        keep: how many of the newest checkpoints to keep.
+        keep: how many of the newest checkpoints to keep; those of other trainings always stay.
         resume: whether to go on from the newest checkpoint; ``fit`` then begins with the next
             epoch.
         on_terminate: whether to save and leave on SIGTERM, which batch systems send before they end
@@ -82,7 +93,7 @@ class GossipCheckpoint(Callback):
 
     Raises:
         ConfigError: if ``every`` or ``keep`` is less than 1, and when training begins, if the model
-            has several optimizers.
+            has several optimizers, or would take over the weights of an earlier ``fit``'s model.
 
     Example:
         >>> import tempfile
@@ -108,7 +119,7 @@ class GossipCheckpoint(Callback):
         self.directory, self.every, self.keep, self.resume = located(directory), every, keep, resume
         self.on_terminate = on_terminate
         self.progress: FitProgress | None = None
-        self.is_interrupted = False
+        self.is_interrupted = self._has_saved = False
         self._callbacks_of_fit: list[Any] = []
         self._own_progress = FitProgress(self._callbacks_of_fit, 0, hides=False)
 
@@ -137,13 +148,35 @@ class GossipCheckpoint(Callback):
             )
         if self.progress and session.current().roster.is_joining:
             return  # The running job is further than this machine's disk.
-        if self.resume and gossip_of(self.model) is None:  # This model has no rounds.
+        resumes = self._must_resume()
+        if resumes and gossip_of(self.model) is None:  # This model has no rounds.
             self._go_on()
-        elif self.resume:
+        elif resumes:
             session.current().recovery.resume(self._go_on)
         if self._handles_sigterm:
             session.on_terminate(self._leave)
             session.current().terminator.explicit = True
+
+    @property
+    def _epochs(self) -> int:
+        return int((self.params or {}).get("epochs") or 0)
+
+    def _must_resume(self) -> bool:
+        """Return whether to load the newest checkpoint; a model that has saved it is further."""
+        last = finished_fits.get(self.directory, FinishedFit())
+        is_same_model = last.model() is self.model
+        is_repeated = not is_same_model and 0 < self._epochs <= last.epochs
+        if self.resume and is_repeated and folder.finished(self.directory):
+            raise ConfigError(
+                f"GossipCheckpoint would begin this fit with the weights in {self.directory}, "
+                "which an earlier fit of this program has trained in another model. Give each "
+                "training a directory of its own. To go on from them, raise epochs."
+            )
+        finished_fits.pop(self.directory, None)
+        if not is_same_model:
+            job.runs.pop(self.directory, None)
+        self._has_saved = last.has_saved and is_same_model
+        return self.resume and not self._has_saved
 
     @property
     def _handles_sigterm(self) -> bool:
@@ -154,15 +187,7 @@ class GossipCheckpoint(Callback):
         if (path := self.restore()) is None or session.current().world.rank:
             return
         epoch = self.model._initial_epoch
-        text = f"fit continues after epoch {epoch}, with the weights of {path}."
-        if path in _written:
-            messages.warn(
-                "own checkpoint restored",
-                f"{text} This program has saved them itself: give each training a folder of its "
-                "own, or resume=False.",
-            )
-        else:
-            messages.detail(text)
+        messages.detail(f"fit continues after epoch {epoch}, with the weights of {path}.")
 
     def on_epoch_begin(self, epoch: int, logs: Logs = None) -> None:
         """Remember the epoch, in case it is interrupted."""
@@ -197,6 +222,9 @@ class GossipCheckpoint(Callback):
         """
         # Otherwise Keras would begin the next fit with this epoch too.
         self.model._initial_epoch = None
+        finished_fits[self.directory] = FinishedFit(
+            weakref.ref(self.model), self._epochs, self._has_saved
+        )
         if self._handles_sigterm:
             session.end_of_iteration()
             session.current().terminator.forget(self._leave)
@@ -232,7 +260,7 @@ class GossipCheckpoint(Callback):
             return FORMAT.content(state)
 
         path = with_all_ranks(lambda party: job.save(party, self.directory, content, self.keep))
-        _written.add(path)
+        self._has_saved = True
         return path
 
     def restore(self) -> Path | None:
