@@ -126,6 +126,7 @@ SWITCH = ("on", "off")
 OFFLOADS = ("auto", "always")
 WHOLE_BATCHES = ("auto", "always", "never")
 SHARES = ("balanced", "aligned")
+DIVIDE_ROWS = ("tested", "always")
 LEVELS = ("debug", "info", "warning", "error")
 
 _switch = _name_of(SWITCH, **{"1": "on", "true": "on", "0": "off", "false": "off"})
@@ -224,6 +225,13 @@ VARIABLES: dict[str, Variable] = {
         "whether same_batch may time a whole batch on this machine, where it divides the rows",
         WHOLE_BATCHES,
         is_shared=False,
+    ),
+    "DIVIDE_ROWS": Variable(
+        _name_of(DIVIDE_ROWS),
+        "tested",
+        " or ".join(DIVIDE_ROWS),
+        "whether a trainer with same_batch first tests that the rows of a batch can be divided",
+        DIVIDE_ROWS,
     ),
     "SHARES": Variable(
         _name_of(SHARES),

@@ -242,11 +242,16 @@ def mistake_in(limit: Batching, speed: object) -> str:
 def _first_fitting(
     stored: Sequence[Any], limits: Sequence[Batching], lowers_accumulation: bool
 ) -> tuple[Batching, ...]:
-    """Return the first of the ranks' stored divisions that all ranks can follow, or ()."""
+    """Return the first of the ranks' stored divisions that was made for these limits, or ().
+
+    In such a division the fastest rank has its limit, and some rank has less than another.
+    """
     for candidate in stored:
         ranks = tuple(Batching(*one) for one in candidate or ())
-        pairs = zip(ranks, limits, strict=False)
-        if len(ranks) == len(limits) and all(_fits(*one, lowers_accumulation) for one in pairs):
+        pairs = [*zip(ranks, limits, strict=False)]
+        is_by_speeds = len({*ranks}) > 1 and any(work == limit for work, limit in pairs)
+        fits = len(ranks) == len(limits) and all(_fits(*one, lowers_accumulation) for one in pairs)
+        if fits and (is_by_speeds or ranks == tuple(limits)):
             return ranks
     return ()
 

@@ -68,7 +68,9 @@ class Verdict:
             words.append(f"--machines {self._machines}")
         if best.same_batch:
             words.append("--same-batch")
-        return " ".join([*words, *flags_of(best.row), "-- YOUR COMMAND"])
+        return " ".join(
+            [*words, *flags_of(best.row, same_batch=best.same_batch), "-- YOUR COMMAND"]
+        )
 
     def plain(self) -> dict[str, Any]:
         """Return values for JSON."""
@@ -187,7 +189,8 @@ class Verdict:
         )
         if exact.row is best.row or not exact.pays:
             return text
-        option = " ".join(flags_of(exact.row)) if self.command else exact.row.text
+        flags = flags_of(exact.row, same_batch=exact.same_batch)
+        option = " ".join(flags) if self.command else exact.row.text
         if exact.speedup * TOLERANCE >= best.speedup:
             return f"{text} On this link, exact gradients ({option}) are as fast."
         return f"{text} With exact gradients ({option}) the speedup is {figure(exact.speedup, 2)}."
@@ -236,10 +239,10 @@ class Verdict:
         return f"{device}{defaults} Starting, evaluating and saving are not counted."
 
 
-def flags_of(row: Choice) -> list[str]:
+def flags_of(row: Choice, *, same_batch: bool) -> list[str]:
     """Return the options of ``run`` that select a row of the table of choices."""
     if row.name == DEFAULT_OF_RUN:
-        return []
+        return [] if same_batch else [f"--recipe {DEFAULT_OF_RUN}"]
     arguments = dict(row.arguments)
     if "recipe" not in arguments:
         arguments = {"method": row.method.name} | arguments

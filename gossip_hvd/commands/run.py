@@ -105,8 +105,8 @@ def _add_arguments_of_training(add: Callable[..., object]) -> None:
     add(
         "--recipe",
         choices=RECIPE_NAMES,
-        help="A recipe chooses what the machines exchange. The default is sparse, which sends "
-        "least, unless --method or --wire-dtype is given.",
+        help="A recipe chooses what the machines exchange. By default they average gradients, in "
+        "fewer bits if that pays. sparse sends least, and is the default of --same-batch.",
     )
     add("--method", help="This method replaces the recipe; allreduce exchanges exact gradients.")
     add(
@@ -184,8 +184,8 @@ def run(given: argparse.Namespace) -> int:
         folder.write(TASK, _task(given, program, options))
         with variables({f"{PREFIX}SECRET": found.text, f"{PREFIX}RUN_DIR": f"{folder.path}"}):
             checked = _checked(found)
-            injected = inject(folder.path, seeds=bool(options.get("same_batch")))
-            environment = {**os.environ, **injected}
+            folder.write(TASK, folder.read(TASK) | {"seed": checked.seed})
+            environment = {**os.environ, **inject(folder.path)}
             messages.show(checked.sentence)
             if found.was_typed:
                 secret.save(found.text)
@@ -256,7 +256,8 @@ def _options(given: argparse.Namespace) -> dict[str, Any]:
     """Return the options of ``attach``, checked as far as that is possible without the model."""
     options = _typed_options(given)
     options |= recipe_from_environment(options.get("method"), options)
-    if not (options.keys() & {"recipe", "method", "wire_dtype"} or is_set("METHOD")):
+    is_named = options.keys() & {"recipe", "method", "wire_dtype"} or is_set("METHOD")
+    if options.keys() & {"same_batch", *Sparse().options()} and not is_named:
         options = {"recipe": "sparse"} | options
     options = following_the_link(options)
     others = {name: v for name, v in options.items() if name not in (*OF_ATTACH, "method")}

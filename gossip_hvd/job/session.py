@@ -32,6 +32,7 @@ from gossip_hvd.job.package_versions import imported_versions
 from gossip_hvd.job.recovery import Recovery
 from gossip_hvd.job.replica_state import ReplicaState
 from gossip_hvd.job.roster import Roster
+from gossip_hvd.job.run_seed import separate_noise_at_start
 from gossip_hvd.job.scope import choose_scope, require_possible_scope
 from gossip_hvd.job.sites import ONE_SITE, described, find_nodes
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
@@ -186,6 +187,7 @@ def init(
         not_of_the_job = tcp_sockets()
         _session = _start(arguments, network, fault_tolerant)
         _route_messages(_session)
+        separate_noise_at_start(_session.roster.data_shard[0])
         _watch_for_unused_rdma(_session, tcp_sockets() - not_of_the_job)
         hand_down(lambda: {name: number(name) for name in NUMBERS} if _session else {})
         if (folder := setting("OBSERVE")) is not None:

@@ -20,6 +20,7 @@ No call waits for other machines in an ordinary step.
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -28,17 +29,24 @@ from gossip_hvd.adapter.furthest import compare_progress, send_state
 from gossip_hvd.adapter.registry import collect_dropped_models, everywhere, run_all_pending, running
 from gossip_hvd.adapter.replaced_weights import recover_own_weights
 from gossip_hvd.adapter.step_listeners import StartCheck
+from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.checkpoint.format import Format
 from gossip_hvd.checkpoint.serializer import StateSerializer
-from gossip_hvd.errors import ConfigError
+from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.job import session, stopping
 from gossip_hvd.job.agreement import Gatherer, gather_if_different, gather_values
 from gossip_hvd.job.recovery import Commits, ProgramState
 from gossip_hvd.loop.trainer_settings import describe_differences
 from gossip_hvd.rendezvous.run_folder import LEFT, mark_run
+from gossip_hvd.settings import given, setting
 
 EVALUATE, SAVE, STOP = "evaluate", "save", "stop"
 """The wishes that all trainers have. An adapter may use further ones."""
+
+WAIT = "wait for a lost machine"
+
+PAUSE = 0.1
+"""Seconds between two looks for it."""
 
 Wishes = frozenset[str]
 
@@ -90,6 +98,8 @@ class TrainingLoop:
         state: what a machine gets if it is behind or returns.
         saves: whether the caller saves and stops when ``after_step`` says so. Then SIGTERM and
             ``request_stop`` become such decisions.
+        needs_all: whether nobody else would train on a lost machine's rows. The others then save,
+            and wait for it.
 
     Attributes:
         step: the number of finished steps, as of ``begin`` or ``before_step``.
@@ -98,7 +108,7 @@ class TrainingLoop:
         was_uneven: whether some machine was behind at the start of the job.
     """
 
-    def __init__(self, state: LoopState, *, saves: bool = False) -> None:
+    def __init__(self, state: LoopState, *, saves: bool = False, needs_all: bool = False) -> None:
         self.step = 0
         self.has_joined = self.has_received = self.was_uneven = False
         self._state, self._saves, self._session = state, saves, session.current()
@@ -106,7 +116,8 @@ class TrainingLoop:
         self._plan: dict[str, str] = {}
         self._settings = state.settings() if self._session.own_job else {}
         self._wishes: set[str] = set()
-        self._leaves = False
+        self._leaves = self._must_wait = False
+        self._needs_all = sample_weight_of(self._session).needs_all_machines = needs_all
         program = ProgramState(
             self._serializer,
             lambda: [adapter.model for adapter in running()],
@@ -219,7 +230,48 @@ class TrainingLoop:
         """
         if step != self.step:
             self.step = step
+            if self._must_wait and self._wait_for_lost_machine():
+                return
             self._commits.commit(lambda: None)
+
+    @property
+    def _lacks_machine(self) -> bool:
+        roster = self._session.roster
+        return sum(map(len, roster.live_nodes)) < roster.data_shard[1]
+
+    def _wait_for_lost_machine(self) -> bool:
+        """Pass places for joins and stops, as steps would, until a machine has joined.
+
+        Returns:
+            False if it had returned before.
+
+        Raises:
+            PeerLostError: if none comes in time.
+            SystemExit: after SIGTERM or a stop; the checkpoint is saved already.
+        """
+        self._must_wait, roster = False, self._session.roster
+        if not any(self.gather(self._lacks_machine)):
+            return False
+        messages.show(
+            f"the job has saved step {self.step}, and waits until the lost machine is started "
+            "again, since no other one has its rows. To train on without them, pass "
+            "on_node_loss=continue as an option; with --same-batch the others take them over.",
+            where="machine",
+        )
+        joins, deadline = roster.joins, time.monotonic() + setting("MEET_TIMEOUT")
+        while time.monotonic() < deadline:
+            time.sleep(PAUSE)
+            if (decision := stopping.after_step()) and (decision.stop or decision.leave):
+                stopping.leave()
+            self._commits.commit(lambda: None)
+            if roster.joins != joins:
+                return True
+        mark_run(LEFT)
+        raise PeerLostError(
+            f"the lost machine has not returned, so the training ends unfinished at step "
+            f"{self.step}. To resume it, start all machines again. To wait longer, raise "
+            "GOSSIP_HVD_MEET_TIMEOUT."
+        )
 
     def _nodes_changed(self, joined: bool) -> None:
         if joined:  # All ranks are at the same point, and open wishes are asked for again.
@@ -228,6 +280,8 @@ class TrainingLoop:
     def after_step(self, wishes: Collection[str] = ()) -> Wishes:
         """Call ``decide`` at the end of an optimizer step, where SIGTERM and a stop take effect."""
         decision = stopping.after_step() if self._saves else None
+        if self._needs_all and self._lacks_machine and not self._must_wait:
+            self.wish([SAVE, WAIT])
         if decision is None:
             return self.decide(wishes)
         self._leaves |= decision.leave
@@ -257,7 +311,9 @@ class TrainingLoop:
         """Wait for all ranks, and return the wishes of all; for places where all have just met."""
         self.wish(wishes)
         mine, self._wishes = sorted(self._wishes), set()
-        return frozenset[str]().union(*self.gather(mine))
+        decided = frozenset[str]().union(*self.gather(mine))
+        self._must_wait |= WAIT in decided
+        return decided
 
     def gather(self, value: object) -> list[Any]:
         """Return a JSON value of every rank, the main process's first; all ranks must call."""
@@ -277,6 +333,12 @@ class TrainingLoop:
         if self._saves:
             stopping.end_of_training()
             stopping.release_sigterm()
+
+
+def needs_all_machines(options: Mapping[str, Any], *, same_batch: bool) -> bool:
+    """Return ``needs_all`` for a trainer with these options of ``attach``."""
+    has_chosen = given("ON_NODE_LOSS", options.get("on_node_loss"))
+    return given("MEET") and not (same_batch or has_chosen)
 
 
 def _require_same_plan(

@@ -27,7 +27,7 @@ from gossip_hvd.rendezvous.identity import (
 )
 from gossip_hvd.rendezvous.meeting import Json, Meeting
 from gossip_hvd.rendezvous.port import NodeRanks, open_port
-from gossip_hvd.rendezvous.run_folder import TASK, current_run
+from gossip_hvd.rendezvous.run_folder import current_run, current_task
 from gossip_hvd.settings import PREFIX, setting, stall_limits
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.interfaces import address_towards
@@ -164,14 +164,15 @@ def open_node(
     facts = {"the version of gossip_hvd": __version__, f"{PREFIX}MACHINES": setting("MACHINES")}
     if on_node_loss is not None:
         facts[f"{PREFIX}ON_NODE_LOSS"] = on_node_loss
-    if (folder := current_run()) and (task := folder.read(TASK)):
-        facts |= task["facts"]
+    task = current_task()
+    facts |= task.get("facts", {})
     return server, {
         "id": secrets.randbits(61),
         "name": socket.gethostname(),
         "order": number,
         IDENTITY: identity,
         "facts": facts,
+        "seed": task.get("seed"),
         "places": [[*place] for place in places],
         "announced": bool(stated or setting("ANNOUNCE")),
     }

@@ -337,7 +337,9 @@ def difference(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> str:
 
 def reply_to_check(ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> Json:
     """Return the answer to a machine that checks this one before it starts its program."""
-    return {"refused": text} if (text := difference(ours, theirs)) else {"checked": ours["name"]}
+    if text := difference(ours, theirs):
+        return {"refused": text}
+    return {"checked": ours["name"], "seed": ours.get("seed")}
 
 
 def report_refusal(text: str, reported: set[str]) -> None:

@@ -15,7 +15,15 @@ from typing import Any, NamedTuple
 from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.rendezvous.arrival import call_timeout, has_moved, open_node
 from gossip_hvd.rendezvous.connectivity import GRACE, OPEN_A_PORT
-from gossip_hvd.rendezvous.meeting import APPLY, INTERVAL, ONLY_CHECKS, Json, Meeting, difference
+from gossip_hvd.rendezvous.meeting import (
+    APPLY,
+    INTERVAL,
+    ONLY_CHECKS,
+    Json,
+    Meeting,
+    difference,
+    reply_to_check,
+)
 from gossip_hvd.rendezvous.port import NodeRanks
 from gossip_hvd.settings import PREFIX, setting
 from gossip_hvd.transport.sockets.channel import WELCOME, CallError, Channel, Endpoint, call
@@ -33,10 +41,11 @@ class Peer(NamedTuple):
 
 
 class Checked(NamedTuple):
-    """The result of the check as a sentence, and the machines that have taken part in it."""
+    """The result of the check as a sentence, the machines in it, and the job's random seed."""
 
     sentence: str
     peers: list[Peer]
+    seed: int
 
 
 def check_machines() -> Checked:
@@ -61,17 +70,23 @@ def check_machines() -> Checked:
         )
         found = check.wait(setting("MEET_TIMEOUT"))
         if "checked" in found:
-            other = found["checked"]
-            return Checked(f"this machine reaches {other}, and both have equal versions.", [])
+            sentence = f"this machine reaches {found['checked']}, and both have equal versions."
+            return Checked(sentence, [], _seed_of([found, application]))
         check.require_pairs(found["roster"])
     finally:
         server.close()
         alone.close()
-    names = [one["name"] for one in found["roster"]]
+    names, seed = [one["name"] for one in found["roster"]], _seed_of(found["roster"])
     if len(names) == 1:
-        return Checked(f"this machine is the only one, since {PREFIX}MACHINES is 1.", [])
+        return Checked(f"this machine is the only one, since {PREFIX}MACHINES is 1.", [], seed)
     listed = f"{', '.join(names[:-1])} and {names[-1]}"
-    return Checked(f"{listed} reach each other and have equal versions.", check.peers())
+    return Checked(f"{listed} reach each other and have equal versions.", check.peers(), seed)
+
+
+def _seed_of(machines: Sequence[Json]) -> int:
+    """Return the seed with which one of them has started its program, or else a random one."""
+    seeds = (one["seed"] for one in machines if one.get("seed") is not None)
+    return int(next(seeds, machines[-1]["id"] % 2**31))
 
 
 class _Check(Meeting):
@@ -97,7 +112,7 @@ class _Check(Meeting):
 
     def _hear(self, answer: Mapping[str, Any], dialed: Any) -> str:
         if "checked" in answer:
-            self._finish({"checked": answer["checked"]})
+            self._finish({"checked": answer["checked"], "seed": answer.get("seed")})
         if "roster" in answer:
             self._reached.add(answer["from"])
         return super()._hear(answer, dialed)
@@ -107,7 +122,7 @@ class _Check(Meeting):
             return {"id": self._own["id"], WELCOME: request["to"] == self._own["id"]}
         if request["what"] == APPLY and not (theirs := request["application"]).get(ONLY_CHECKS):
             text = difference(self._own, theirs)
-            self._finish(ConfigError(text) if text else {"checked": theirs["name"]})
+            self._finish(ConfigError(text) if text else reply_to_check(theirs, self._own))
             return {"status": "the machine there is starting its program"}
         return super()._answer(request)
 

@@ -25,7 +25,11 @@ NAME_PREFIX = "gossip_hvd-run-"
 
 TASK = "task.json"
 """Written by ``run``: its ``pid``, the address to ``meet`` at, the ``options`` of ``attach``, the
-``facts`` that machines compare, the ``status interval``, and whether to start ``fresh``."""
+``facts`` that machines compare, the ``status interval``, whether to start ``fresh``, and the
+job's ``seed``."""
+
+EARLIER_SEED = "earlier-seed.json"
+"""The seed of an unfinished training, with which the program must be started again to resume it."""
 
 STATUS = "status.json"
 """Written by the machine's first rank once it trains; see ``terminal/status.py``."""

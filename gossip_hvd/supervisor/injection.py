@@ -23,22 +23,13 @@ gossip_hvd = {startup.NAME}:{startup.pytorch_lightning_callbacks.__name__}
 """
 
 
-def inject(folder: Path, *, seeds: bool = False) -> dict[str, str]:
-    """Write these files into a new subfolder, and return the variables for the command.
-
-    Args:
-        folder: of this run.
-        seeds: whether every Python starts with the same seeds, so that a program which sets none
-            splits and shuffles its data alike on all machines.
-    """
+def inject(folder: Path) -> dict[str, str]:
+    """Write these files into a subfolder of the run's, and return the variables for the command."""
     path = folder / "python"
     (package := path / "gossip_hvd_run-0.dist-info").mkdir(parents=True)
     (package / "METADATA").write_text(METADATA, encoding="utf-8")
     (package / "entry_points.txt").write_text(ENTRY_POINTS, encoding="utf-8")
     (path / "sitecustomize.py").write_bytes(Path(startup.__file__).read_bytes())
     paths = filter(None, [f"{path}", os.environ.get("PYTHONPATH")])
-    variables = {"PYTHONPATH": os.pathsep.join(paths)}
-    if seeds:
-        (path / startup.SEEDED).touch()
-        variables["PYTHONHASHSEED"] = os.environ.get("PYTHONHASHSEED") or f"{startup.SEED}"
-    return variables
+    hash_seed = os.environ.get("PYTHONHASHSEED") or "0"  # Sets then have one order on all machines.
+    return {"PYTHONPATH": os.pathsep.join(paths), "PYTHONHASHSEED": hash_seed}

@@ -23,6 +23,7 @@ from gossip_hvd.messages.streams import say
 from gossip_hvd.rendezvous.launching.attended import Attended
 from gossip_hvd.rendezvous.run_folder import (
     CUT_OFF,
+    EARLIER_SEED,
     ERROR,
     INTERRUPTED,
     LEFT,
@@ -223,6 +224,17 @@ class Supervisor:
     # While the program runs --------------------------------------------------------------------
 
     def _run_once(self) -> int:
+        """Run the program, a second time if it finds that it must resume with another seed."""
+        code = self._run_program()
+        task, seed = self._folder.read(TASK), self._folder.read(EARLIER_SEED)
+        if seed is None or self._is_over:
+            return code
+        self._folder.write(TASK, task | {"seed": seed, "has earlier seed": True})
+        for name in (STATUS, ERROR, LEFT, EARLIER_SEED):
+            self._folder.remove(name)
+        return self._run_program()
+
+    def _run_program(self) -> int:
         warn_at = time.monotonic() + LONG_START
         discard_closed_output()
         with Attended(self._command, self._variables, reads=True, supervised=True) as program:

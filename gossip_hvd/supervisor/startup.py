@@ -21,10 +21,8 @@ NAME = "_gossip_hvd_startup"
 
 ADAPTERS = "gossip_hvd.torch.trainers.automatic"
 
-SEEDED = "seeded"
-"""If this file lies beside the module, all machines get one seed; see ``injection.py``."""
-
-SEED = 0
+RUN_FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+"""Its files are those of ``rendezvous/run_folder.py``."""
 
 OF_LAUNCHERS = ("SignalException", "ChildFailedError", "CalledProcessError")
 """The exceptions with which launchers end after a signal, or after a rank's exit."""
@@ -37,6 +35,9 @@ LONGEST_ERROR = 300
 
 step_hooks: List[Any] = []  # noqa: UP006
 """The handle of the hook for all optimizers; attaching the first optimizer removes that hook."""
+
+seeded: Dict[str, Callable[[int], object]] = {}  # noqa: UP006
+"""By module, the ``seed`` function of those generators whose seed is still the job's."""
 
 
 def _load(name: str) -> Any:
@@ -69,9 +70,29 @@ def _watch_optimizers(torch: Any) -> None:
         step_hooks.append(module.register_optimizer_step_pre_hook(before_step))
 
 
-def _seed_and_watch_torch(torch: Any) -> None:
-    torch.manual_seed(SEED)
+def _seed_and_watch_torch(seed: int, torch: Any) -> None:
+    torch.manual_seed(seed)
     _watch_optimizers(torch)
+
+
+def _seed(seed: int, module: Any) -> None:
+    """Seed Python's or NumPy's generator, which cannot say later whether the program has too."""
+    set_seed = seeded[module.__name__] = module.seed
+    set_seed(seed)
+
+    @functools.wraps(set_seed)
+    def by_program(*args: Any, **kwargs: Any) -> Any:
+        seeded.pop(module.__name__, None)
+        return set_seed(*args, **kwargs)
+
+    module.seed = by_program
+
+
+def _seed_of_job() -> Any:
+    """Return the seed by which all machines split their data alike; None for data of their own."""
+    with contextlib.suppress(OSError), open(os.path.join(RUN_FOLDER, "task.json")) as file:
+        task = json.load(file)
+        return None if task["data"] == "own" else task.get("seed")
 
 
 def _watch_keras(keras: Any) -> None:
@@ -130,19 +151,15 @@ class _AfterImport:
 
 
 def _watch_uncaught_exceptions() -> None:
-    """Tell ``run`` why the program has failed, and print no traceback after Ctrl-C.
-
-    The files are ``ERROR`` and ``INTERRUPTED`` of ``rendezvous/run_folder.py``.
-    """
-    folder = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+    """Tell ``run`` why the program has failed, and print no traceback after Ctrl-C."""
     before = sys.excepthook
 
     def excepthook(kind: Any, error: Any, trace: Any) -> None:
-        was_interrupted = os.path.exists(os.path.join(folder, "interrupted.json"))
+        was_interrupted = os.path.exists(os.path.join(RUN_FOLDER, "interrupted.json"))
         if was_interrupted and kind.__name__ in ("KeyboardInterrupt", *OF_LAUNCHERS):
             return
         with contextlib.suppress(Exception):
-            _record_error(os.path.join(folder, "error.json"), error)
+            _record_error(os.path.join(RUN_FOLDER, "error.json"), error)
         was_printed = getattr(error, "_gossip_hvd_printed", False)  # by ``failures/exits.py``
         if not (was_printed and before is sys.__excepthook__):
             before(kind, error, trace)
@@ -177,10 +194,9 @@ def _start() -> None:
         "keras": _watch_keras,
         "transformers.trainer": _patch_trainer,
     }
-    if os.path.exists(os.path.join(os.path.dirname(os.path.abspath(__file__)), SEEDED)):
-        actions["numpy.random"] = lambda module: module.seed(SEED)
-        actions["random"] = actions["numpy.random"]
-        actions["torch"] = _seed_and_watch_torch
+    if (seed := _seed_of_job()) is not None:
+        actions["random"] = actions["numpy.random"] = functools.partial(_seed, seed)
+        actions["torch"] = functools.partial(_seed_and_watch_torch, seed)
     for name in [name for name in actions if sys.modules.get(name)]:  # by a .pth file
         actions.pop(name)(sys.modules[name])
     sys.meta_path.insert(0, _AfterImport(actions))

@@ -227,7 +227,9 @@ class JobStatus:
             f"{counted(len(self._members), 'machine')} from step {self._present_step()}."
         )
         if before - self._members:
-            if sample_weight_of(self._session).same_batch:
+            if sample_weight_of(self._session).needs_all_machines:
+                line = f"{' and '.join(changes)}."
+            elif sample_weight_of(self._session).same_batch:
                 line += " The others take over its rows."
             else:
                 line += " Its share of the training data is not read while it is away."

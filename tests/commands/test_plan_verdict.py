@@ -61,7 +61,7 @@ def test_two_machines_shows_what_plan_prints_first(plan):
             f"{HOME} --compute-ms 50 --model-mb 5 --round-trip 1ms",
             f"{RUN} --same-batch -- YOUR COMMAND",
         ),
-        (f"{HOME} --speeds 1,0.9 --batch-size 1", f"{RUN} -- YOUR COMMAND"),
+        (f"{HOME} --speeds 1,0.9 --batch-size 1", f"{RUN} --recipe sparse -- YOUR COMMAND"),
         (
             f"{HOME} --equal-gradients --bandwidth 400mbit",
             f"{RUN} --recipe accurate --bits 4 -- YOUR COMMAND",
@@ -82,7 +82,9 @@ def test_the_command_has_the_defaults_of_run_unless_they_do_not_fit(words, comma
 def test_run_makes_the_predicted_method_of_the_flags(row):
     parser = argparse.ArgumentParser()
     run.add_arguments(parser)
-    options = run._options(parser.parse_args(shlex.split(" ".join(flags_of(row)))))
+    options = run._options(
+        parser.parse_args(shlex.split(" ".join(flags_of(row, same_batch=False))))
+    )
     assert options.pop("segments", None) == row.segments
     method, chosen = choose(options.pop("method", None), options, lambda _: "")[:2]
     expected = Sparse(compression_ratio="auto") if row.name == "sparse" else row.method

@@ -86,10 +86,10 @@ def fit(loader, options=None, kind=Module, **given):
     say_weights(module)
 
 
-def under_run(program):
+def under_run(program, code=0):
     with tempfile.TemporaryDirectory() as disks:
         job = run_program(program, disks)
-    require(job, [0, 0])
+    require(job, [code, code])
     return job
 
 
@@ -97,16 +97,15 @@ def times_read(ends):
     return Counter(row for end in ends for batch in end.said("rows") for row in batch)
 
 
-def require_warning(job, lengths):
+def require_refusal(job, lengths):
     named = "machine 0 ({} rows) and machine 1 ({} rows) overlap largely".format(*lengths)
     for end in job:
-        assert end.text.count(WARNING) == 1, end.text
-        before_training = end.text.partition("@rows")[0]
+        assert not end.said("rows"), end.text
         for words in (named, "twice in an epoch", "holds out", "without a seed", "older copy"):
-            assert words in before_training, end.text
+            assert words in end.text, end.text
 
 
-def case_a_split_without_a_common_seed_is_named():
+def case_a_split_without_a_common_seed_is_refused():
     def on_transformers(machine):
         train([ROWS[row] for row in split(machine)])
 
@@ -116,15 +115,13 @@ def case_a_split_without_a_common_seed_is_named():
     for program in (on_transformers, on_lightning):
         plain = run_job(program, machines=1)
         assert times_read(plain) == Counter(split(0))
-        job = under_run(program)
-        require_warning(job, (64, 64))
-        assert times_read(job) == Counter(split(0) + split(1))
+        require_refusal(under_run(program, 1), (64, 64))
 
 
-def case_an_older_copy_and_a_split_by_the_sampler_are_named():
-    require_warning(under_run(lambda machine: train(ROWS[machine:64])), (64, 63))
-    job = under_run(lambda m: fit(DataLoader(ROWS, 16, sampler=SubsetRandomSampler(split(m)))))
-    require_warning(job, (64, 64))
+def case_an_older_copy_and_a_split_by_the_sampler_are_refused():
+    require_refusal(under_run(lambda machine: train(ROWS[machine:64]), 1), (64, 63))
+    job = under_run(lambda m: fit(DataLoader(ROWS, 16, sampler=SubsetRandomSampler(split(m)))), 1)
+    require_refusal(job, (64, 64))
 
 
 def case_equal_data_and_own_data_get_no_warning():
@@ -137,14 +134,14 @@ def case_equal_data_and_own_data_get_no_warning():
 
 
 def case_random_rows_are_compared_and_stay_as_they_were():
-    def program(machine):
+    def program(machine, rows=split):
         random.seed(0)
-        fit(DataLoader(Augmented(ROWS, split(machine)), 16), {"method": "allreduce"})
+        fit(DataLoader(Augmented(ROWS, rows(machine)), 16), {"method": "allreduce"})
 
-    checked, unchecked = run_job(program), run_job(program, CHECKS="off")
+    require_refusal(run_job(program), (64, 64))
+    apart = partial(program, rows=lambda machine: range(machine, 128, 2))
+    checked, unchecked = run_job(apart), run_job(apart, CHECKS="off")
     require(checked + unchecked, [0] * 4)
-    require_warning(checked, (64, 64))
-    assert WARNING not in unchecked[0].text
     assert checked[0].said("weights") == unchecked[0].said("weights")
 
 

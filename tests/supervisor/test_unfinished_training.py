@@ -54,18 +54,6 @@ def test_every_restart_takes_the_newest_checkpoint(run, capsys):
     assert run.read(UNFINISHED) == [f"{run.path.parent / 'out' / MARKER}"]
 
 
-def test_hosts_with_one_output_folder_are_warned(run, capsys, monkeypatch):
-    output = run.path.parent / "out"
-    start(run)
-    assert not capsys.readouterr().err
-    monkeypatch.setattr("socket.gethostname", lambda: "b")
-    with Training(output, {}, 0).warning_if_folder_is_shared():
-        monkeypatch.setattr("socket.gethostname", lambda: "a")
-        start(run)
-    assert "b has the same output folder" in capsys.readouterr().err
-    assert os.listdir(output) == [MARKER]
-
-
 def test_checkpoints_of_a_finished_or_abandoned_training_are_not_resumed(run):
     start(run, ["step500"])
     (run.path.parent / "out" / MARKER).unlink()

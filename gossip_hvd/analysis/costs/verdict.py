@@ -2,9 +2,9 @@
 
 A job can mean two things. With the *same batch*, the machines divide the rows of one machine's
 step, so a step computes for a shorter time. Otherwise each machine keeps its batch, and the job
-needs fewer steps (``one_machine.py``). ``run`` offers both, by default with the sparse recipe at a
-ratio that follows the link. The same batch and that default are proposed unless something else is
-clearly faster.
+needs fewer steps (``one_machine.py``). ``run`` offers both, the first by default with the sparse
+recipe at a ratio that follows the link. These two are proposed unless something else is clearly
+faster.
 """
 
 from __future__ import annotations

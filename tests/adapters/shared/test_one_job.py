@@ -67,7 +67,7 @@ def test_all_go_on_from_the_furthest_whichever_disk_is_new(kind, tmp_path):
 @pytest.mark.parametrize(("kind", "lost"), cases("a", "b"))
 def test_a_killed_machine_joins_when_its_command_is_run_again(kind, lost, tmp_path):
     endless = {"steps": 12_000, "pause": 0.05}
-    with Job(kind, tmp_path) as job:
+    with Job(kind, tmp_path, ON_NODE_LOSS="continue") as job:
         both = dict(zip("ab", job.run_both(endless, **{lost: {"killed at": 10}}), strict=True))
         both.pop(lost).ends(well=False)
         (survivor,) = both.values()

@@ -10,12 +10,15 @@ from __future__ import annotations
 import copy
 import itertools
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, IterableDataset
+
+from gossip_hvd.torch.core.data.row_sample import Reading
 
 WORKER_OPTIONS = (
     "num_workers",
@@ -118,9 +121,20 @@ class RowLoader:
             batches.append(next(self._batches))
         return batches
 
+    def collate_parts(self, rows: list[Any], parts: Iterable[Sequence[int]]) -> list[Any]:
+        """Read rows once, and return a batch for each part, which has positions among them."""
+        collate = self._loader.collate_fn
+        samples = Reading.of_loader(self._loader).apply(partial(_read, rows))
+        return [collate(copy.deepcopy([samples[place] for place in part])) for part in parts]
+
     def end_epoch(self) -> None:
         """End the workers, unless they are persistent."""
         self._batches = None
+
+
+def _read(rows: list[Any], dataset: Any) -> list[Any]:
+    read_all = getattr(dataset, "__getitems__", None)
+    return list(read_all(rows) if read_all else (dataset[row] for row in rows))
 
 
 class _Requests:

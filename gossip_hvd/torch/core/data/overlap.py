@@ -1,18 +1,21 @@
-"""Warns if the training data of two machines overlap largely without being equal.
+"""Finds training data of two machines that overlap largely without being equal.
 
 That is what a split without a seed or an older copy leads to. Each machine's first rank hashes a
 random sample of its rows (``row_sample.py``), and compares it with those of the other machines.
-Trainers exchange the samples before they train; ``ddp/equal_data.py`` does so for other loops.
+Trainers exchange the samples before they train, and refuse such data; ``ddp/equal_data.py`` warns
+in other loops.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from gossip_hvd import messages
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.data.fingerprint import Fingerprint, is_same_data
@@ -25,9 +28,8 @@ FEWEST_MATCHES, DEVIATIONS = 8, 3.3
 """Evidence is so many rows with equal keys, or so many standard deviations more than by chance."""
 
 ROWS_TWICE = {
-    False: "So each machine reads all of its own, and the common rows are trained on twice in an "
-    "epoch.",
-    True: "So some rows are trained on twice in an epoch.",
+    False: "If each machine reads all of its own, the common rows count twice in an epoch.",
+    True: "If the machines divide them, some rows count twice in an epoch.",
 }
 """By whether the data are meant to be equal."""
 
@@ -55,7 +57,12 @@ class OverlapCheck:
         return {"machine": current.node, "samples": found}
 
     def compare(
-        self, mine: Mapping[str, Any], theirs: Mapping[str, Any], shared: Collection[str]
+        self,
+        mine: Mapping[str, Any],
+        theirs: Mapping[str, Any],
+        shared: Collection[str],
+        *,
+        refuses: bool = False,
     ) -> None:
         """Warn if two results of ``describe`` overlap largely.
 
@@ -63,6 +70,7 @@ class OverlapCheck:
             mine: of this rank.
             theirs: of another machine's rank.
             shared: the names of the data sets that are meant to be equal.
+            refuses: whether to raise ``ConfigError`` in place of the warning.
         """
         first, second = sorted((mine, theirs), key=lambda one: one["machine"])
         for name in sorted(mine["samples"].keys() & theirs["samples"].keys()):
@@ -70,29 +78,32 @@ class OverlapCheck:
             is_shared = name in shared
             if common_fraction(a, b, ignores_same_position=is_shared) < LARGE:
                 continue
-            messages.warn(
-                f"overlapping data: {name} {sorted((a.length, b.length))}",
-                f"Warning: the training data{name} of machine {first['machine']} ({a.length} rows) "
+            text = (
+                f"the training data{name} of machine {first['machine']} ({a.length} rows) "
                 f"and machine {second['machine']} ({b.length} rows) overlap largely, but differ in "
                 f"their rows or their order. {ROWS_TWICE[is_shared]} Rows that one machine holds "
                 "out for validation or testing may be trained on by the other. The likely cause is "
                 "a split or shuffle without a seed, such as random_split or train_test_split, or "
                 "an older copy of the data. Give all machines the same files in the same order, "
                 "and seed whatever splits or shuffles them with the same number."
-                f"{'' if is_shared else IF_INTENDED}",
-                once=True,
+                f"{'' if is_shared else IF_INTENDED}"
             )
+            if refuses:
+                raise ConfigError(text)
+            topic = f"overlapping data: {name} {sorted((a.length, b.length))}"
+            messages.warn(topic, f"Warning: {text}", once=True)
 
 
-def warn_of_overlap(
-    kind: str, datasets: Mapping[str, tuple[Reading, Sequence[Fingerprint]]]
-) -> None:
+def check_overlap(kind: str, datasets: Mapping[str, tuple[Reading, Sequence[Fingerprint]]]) -> None:
     """Compare a trainer's data with those of the other machines; all ranks must call.
 
     Args:
         kind: the trainer's option ``data``; with ``"own"``, no row is read.
         datasets: each with the fingerprints that are known of it. A name is empty if the trainer
-            has only one, and otherwise follows "the training data" in the warning.
+            has only one, and otherwise follows "the training data" in the message.
+
+    Raises:
+        ConfigError: on all ranks, if the data overlap largely and ``kind`` is ``"auto"``.
     """
     current = session.current()
     check = current.service(OverlapCheck)
@@ -107,9 +118,12 @@ def warn_of_overlap(
     mine = check.describe(readings)
     every = current.collectives.gather_for_job("a sample of the training data", mine)
     predecessor = every[current.roster.data_shard[0]]  # of a machine that returns; else itself
-    for theirs in every:
-        if theirs["machine"] not in (mine["machine"], predecessor["machine"]):
-            check.compare(mine, theirs, shared)
+    others = [one for one in every if one["machine"] != predecessor["machine"]]
+    pairs = [(mine, theirs) for theirs in others if theirs["machine"] != mine["machine"]]
+    if kind == "auto" and not current.roster.is_joining:
+        pairs = [*itertools.combinations((one for one in every if one["samples"]), 2)]
+    for pair in pairs:
+        check.compare(*pair, shared, refuses=kind == "auto")
 
 
 def _are_conclusively_equal(fingerprints: Sequence[Fingerprint]) -> bool:

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from gossip_hvd.batches.speeds import is_under_run
+from gossip_hvd.job.run_seed import has_seed_of_run
 
 
 @dataclass(frozen=True)
@@ -89,10 +89,9 @@ class LoaderRandomness:
 def noise_key(local_rank: int) -> tuple[int, int]:
     """Return a key that differs between a machine's ranks unless the program seeds them alike.
 
-    ``run`` seeds all ranks with 0, and without it those of an unseeded program would differ.
+    ``run`` seeds all ranks alike, and without it those of an unseeded program would differ.
     """
-    seed = torch.initial_seed()
-    return seed, local_rank if seed == 0 and is_under_run() else 0
+    return torch.initial_seed(), local_rank if has_seed_of_run() else 0
 
 
 def seed_noise(*key: object) -> None:

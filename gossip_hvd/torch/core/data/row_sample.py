@@ -12,7 +12,7 @@ import itertools
 import math
 import random
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from time import monotonic
@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSampler
 
 from gossip_hvd import messages
+from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.data.random_state import RandomState
 from gossip_hvd.torch.core.data.row_keys import choose_rows
 
@@ -33,6 +34,12 @@ ROWS_PER_ROOT, FEWEST_WANTED, MOST_WANTED = 12, 1024, 16384
 
 SECONDS, ENOUGH_ROWS, SECONDS_IF_SLOW = 3.0, 64, 10.0
 """Reading ends after the first time if it has found so many rows, and else after the second."""
+
+MOST_HASHED, ROWS_OF_STREAM = 2**17, 8
+"""The most rows by which a data set is recognized in a later start, and those of a stream."""
+
+HASH = "the hash of"
+"""The names of these hashes begin so."""
 
 FLOATS_OF_ARRAY, DROPPED_BITS = 256, 13
 """So many floats of an array are hashed, without their last bits, which differ by processor."""
@@ -117,6 +124,63 @@ def sample_rows(reading: Reading, part_of_time: float = 1.0) -> RowSample | None
         return None
 
 
+def hash_data(readings: Sequence[Reading]) -> dict[str, object]:
+    """Return, by names for messages, what recognizes these data sets in a later start.
+
+    These are hashes of more and more rows, so a start that reads more slowly has some of them.
+    """
+    found: dict[str, object] = {}
+    for number, reading in enumerate(readings if setting("CHECKS") == "on" else ()):
+        name = f"data set {number}" if number else "the training data"
+        if isinstance(reading.dataset, IterableDataset):
+            continue
+        try:
+            hashes = reading.apply(partial(_hash_rows, SECONDS / len(readings)))
+        except Exception as error:
+            messages.debug(f"{name} cannot be recognized in a later start: {error!r}")
+            continue
+        found[f"the length of {name}"] = len(reading.dataset)
+        found |= {f"{HASH} {rows} rows of {name}": f"{one:08x}" for rows, one in hashes}
+    return found
+
+
+def _hash_rows(seconds: float, dataset: Any) -> list[tuple[int, int]]:
+    length, hashed, hashes, end = len(dataset), 0, [], monotonic() + seconds
+    positions = np.random.default_rng(0).choice(length, min(length, MOST_HASHED), replace=False)
+    with _restoring_generators(dataset) as seed_generators:
+
+        def hash_first_row() -> int:
+            seed_generators()
+            return _hash(dataset[0])
+
+        _require_repeatable(dataset, hash_first_row)
+        seed_generators()
+        for rows, position in enumerate(positions.tolist(), 1):
+            hashed = _hash(dataset[position], hashed)
+            if rows.bit_count() == 1 or rows == length:
+                hashes.append((rows, hashed))
+            if monotonic() > end:
+                break
+    return hashes
+
+
+def hash_stream(reading: Reading) -> int | None:
+    """Return a hash of a stream's first rows; None if it does not yield the same ones again."""
+    try:
+        return int(reading.apply(_hash_first_rows))
+    except Exception as error:
+        messages.debug(f"the stream cannot be compared with other machines': {error!r}")
+        return None
+
+
+def _hash_first_rows(stream: Any) -> int:
+    def hash_rows() -> int:
+        with _restoring_generators(stream):
+            return _hash([*itertools.islice(stream, ROWS_OF_STREAM)])
+
+    return _require_repeatable(stream, hash_rows)
+
+
 def _read_sample(part_of_time: float, dataset: Any) -> RowSample:
     length = len(dataset)
     wanted = min(MOST_WANTED, max(FEWEST_WANTED, ROWS_PER_ROOT * math.isqrt(length)))
@@ -142,8 +206,8 @@ def _read_sample(part_of_time: float, dataset: Any) -> RowSample:
     return RowSample(length, base64.b64encode(rows.tobytes()).decode())
 
 
-def _require_repeatable(dataset: Any, hash_row: Callable[[], int]) -> None:
-    """Read one row twice; raise ValueError if it changes, or if the data set counts its reads.
+def _require_repeatable(dataset: Any, hash_row: Callable[[], int]) -> int:
+    """Return a row's hash; raise ValueError if it changes, or if the data set counts its reads.
 
     Such a counter or cursor is set back. A cache changes only at the first read, and stays.
     """
@@ -161,6 +225,7 @@ def _require_repeatable(dataset: Any, hash_row: Callable[[], int]) -> None:
                 del vars(part)[name]
     if counters or first != second:
         raise ValueError("reading a row changes the data set")
+    return first
 
 
 def _numbers_in(dataset: Any) -> dict[tuple[int, str], float]:

@@ -86,6 +86,11 @@ class _Refusal(NamedTuple):
     machine: int
 
 
+class _TestResult(NamedTuple):
+    machine: int
+    error: float
+
+
 class SameBatch:
     """One rank's part during one training; create it after the optimizer has been attached.
 
@@ -110,6 +115,7 @@ class SameBatch:
         self._joins: int | None = None  # at the last meeting
         self._names: dict[int, str] = {}
         self._newcomers: set[int] = set()
+        self._is_tested = False
         self._check = RowCheck()
         self._running: tuple[StepDivision, float | None] | None = None  # a step, and when it began
         self._next: _ReportedStep | None = None
@@ -210,13 +216,45 @@ class SameBatch:
                 division, self._machine, follows_speeds=not is_declared, has_room_for=has_room_for
             )
             self._planner.measure_whole_steps(after=0)
-        advice = f"set {source.accumulation_name} to at least {{}}"
-        has_batch_norm = sample_weight_of(self._session).has_batch_norm
-        division.require_divisible(advice)
-        is_assumed = has_batch_norm or not source.allows_dividing_rows
-        warning = division.assumption(advice, has_batch_norm)
-        if warning and is_assumed:
-            messages.warn("assumed batch", f"Warning: {warning}", where="machine", once_for=self)
+        division.require_divisible(f"set {source.accumulation_name} to at least {{}}")
+
+    def _require_independent_rows(self) -> None:
+        """Test the loss before rows are first divided; all ranks must call.
+
+        Raises:
+            ConfigError: on all ranks, unless the parts of a batch are shown to give its gradient.
+        """
+        source, division = self._source, self.division
+        machines = len(division.shapes)
+        if self._is_tested or division.divides_passes or division.is_whole or machines == 1:
+            return
+        self._is_tested = True
+        is_known = (
+            source.allows_dividing_rows and not sample_weight_of(self._session).has_batch_norm
+        )
+        if is_known or self._session.roster.joins or setting("DIVIDE_ROWS") == "always":
+            return
+        remedy = "Leave the option out."
+        finding = "the program steps its optimizers itself, so that cannot be tested"
+        if source.loss is not None:
+            mine = _TestResult(self._machine, self._reader.error_of_division(source.loss, division))
+            with self._session.patient():
+                error = max(one.error for ranks in Gathering(mine).wait().values() for one in ranks)
+            if not error:
+                return
+            remedy = (
+                f"Set {source.accumulation_name} to at least {machines}, so that machines take "
+                "whole batches, and divide the batch size by the same factor if the loss allows."
+            )
+            finding = (
+                f"here the halves of a batch are off by {error:.0%}, as with a summed loss, class "
+                "weights, ignored labels, in-batch negatives, batch norm or noise in the loss"
+            )
+        raise ConfigError(
+            f"{NAME} would divide the rows of each batch, which is right only if the parts give "
+            f"the whole batch's gradient. But {finding}. {remedy} If you know that the loss is a "
+            "mean over independent rows, set GOSSIP_HVD_DIVIDE_ROWS=always on all machines."
+        )
 
     def _refuse(self, differences: Mapping[int, str]) -> set[int]:
         """End the job, or only the machines that differ if they have just joined; returns them."""
@@ -245,7 +283,7 @@ class SameBatch:
             number: the steps that are done, in all epochs; it seeds the step's noise.
 
         Raises:
-            ConfigError: if the machines have made different batches.
+            ConfigError: if the machines have made different batches, or must not divide them.
         """
         reader = self._reader
         if reader.has_ended:
@@ -257,6 +295,7 @@ class SameBatch:
         if was_whole and self._next is not None and not self._next.step.division.is_whole:
             self._planner.hear(self._read_reports(self._next), self._planner.steps)
             self._next = self._report(self._next.step, self._next.seconds)
+        self._require_independent_rows()
         loaded, reports = self._agreed_step()
         passes = len(reader.passes(reader.position))
         if not passes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from gossip_hvd.batches.step_division import NAME, Piece, StepDivision, StepShap
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.torch.core.data.batches import is_time_first, rows_in, select_rows, tokens_in
 from gossip_hvd.torch.core.data.deferred import Indices, RowLoader
+from gossip_hvd.torch.core.data.division_test import Loss, error_of_division
 from gossip_hvd.torch.core.data.fingerprint import Fingerprint
 from gossip_hvd.torch.core.data.random_state import LoaderRandomness, seeded
 from gossip_hvd.torch.core.data.row_check import hash_rows
@@ -37,6 +39,7 @@ class Source:
         sums_items: whether that number covers all ranks of the machine.
         counts_labels: whether the mean in a pass is over its labels, and not over its rows.
         allows_dividing_rows: whether the loss is known to be one of these means.
+        loss: by which to test that otherwise; None if the program cannot compute it without a step.
     """
 
     shape: StepShape
@@ -49,6 +52,7 @@ class Source:
     sums_items: bool = False
     counts_labels: bool = False
     allows_dividing_rows: bool = False
+    loss: Loss | None = None
 
 
 class StepReader:
@@ -108,14 +112,36 @@ class StepReader:
             batches = self._source.rows.load(chosen, self._indices(divisions, self.position + 1))
         return LoadedStep(division, self._machine, pieces, batches)
 
+    def error_of_division(self, loss: Loss, division: StepDivision) -> float:
+        """Return the largest error of ``division_test.py`` for the next two batches."""
+        errors = [0.0]
+        for batch in [*self.passes(self.position), *self.passes(self.position + 1)][:2]:
+            rows = range(0 if batch is None else self._size_of(batch, division))
+            if len(rows) < 2:
+                continue
+            chosen = [rows, rows[: len(rows) // 2], rows[len(rows) // 2 :]]
+            with seeded():
+                if isinstance(batch, Indices) and self._source.rows is not None:
+                    whole, *parts = self._source.rows.collate_parts(batch.rows, chosen)
+                else:
+                    whole, *parts = (copy.deepcopy(select_rows(batch, one)) for one in chosen)
+            if any(one is None for one in (whole, *parts)):  # The loader skips them.
+                continue
+            counts = [*map(self._count, parts, chosen[1:])]
+            weights = [count / max(1, sum(counts)) for count in counts]
+            errors.append(error_of_division(loss, whole, [*zip(parts, weights, strict=True)]))
+        return max(errors)
+
+    def _count(self, batch: Any, rows: Sequence[int]) -> int:
+        """Return the labels, or else the rows, by which a part of a pass is weighted."""
+        labels = tokens_in(batch) if rows and self._source.counts_labels else None
+        return len(rows) if labels is None else labels
+
     def report_on(self, step: LoadedStep, timings: list[Timing], fits_whole: bool) -> Report:
         """Describe the next step, with the times of earlier ones; see ``Report``."""
         passes = self.passes(self.position)
-        counts = []
         pairs = [*zip(step.pieces, step.batches, strict=True)]
-        for piece, batch in pairs:
-            labels = tokens_in(batch) if piece.rows and self._source.counts_labels else None
-            counts.append(len(piece.rows or ()) if labels is None else labels)
+        counts = [self._count(batch, piece.rows or ()) for piece, batch in pairs]
         return Report(
             self._machine,
             [*hash_rows(passes, partial(step.division.unit_of, self._machine))],

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from gossip_hvd.job import session
+from gossip_hvd.settings import given
 from gossip_hvd.terminal import screen
 from gossip_hvd.terminal.status import status_of
 
@@ -23,6 +24,8 @@ def announce_additions(options: Mapping[str, Any]) -> None:
         added = f"the {others.pop('recipe')} recipe"
     elif isinstance(others.get("method"), str):
         added = f"the method {others.pop('method')}"
+    elif others.keys() <= {"on_node_loss"} and not (given("METHOD") or given("RECIPE")):
+        added = "the mean of the machines' gradients, in fewer bits if that pays"
     else:
         added = "gossip between the machines"
     if others.get("compression_ratio") == "auto":

@@ -1,9 +1,10 @@
 """Decides with the other machines how a training under ``run`` begins: resumed, anew, or never.
 
-A checkpoint belongs to the weights with which its training began. But a program without a seed
-initializes some tensors differently in every start, such as a new head or a LoRA adapter, and must
-resume all the same. Such tensors also differ between the machines. So the marker keeps the hashes
-of those tensors on which the machines agreed, and only these must be the same in the next start.
+A checkpoint belongs to the settings, the data and the weights with which its training began. A
+program without a seed draws some of these from the job's seed, which is new in every start. If they
+differ, ``run`` therefore starts the program again with the seed in the marker. Tensors that are
+random beyond that seed also differ between the machines. So the marker keeps the hashes of those
+tensors on which the machines agreed, and only these must be the same in the next start.
 
 A later stage may also draw tensors from a seeded generator, which is elsewhere if the stages before
 have not been trained again. But then their results are unchanged, so nothing needs to be compared.
@@ -22,8 +23,16 @@ from gossip_hvd import messages
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.unattached import stop_program
-from gossip_hvd.rendezvous.run_folder import STOP, UNFINISHED, current_run
+from gossip_hvd.rendezvous.run_folder import (
+    EARLIER_SEED,
+    STOP,
+    UNFINISHED,
+    current_run,
+    current_task,
+)
+from gossip_hvd.torch.core.data.row_sample import Reading, hash_data
 from gossip_hvd.torch.core.operations.digests import digest_of
+from gossip_hvd.torch.trainers.automatic.own_folder import require_own_folders
 from gossip_hvd.torch.trainers.automatic.training import Training, ended, is_first_local_rank
 
 WAYS_ON = (
@@ -43,7 +52,7 @@ class Report(NamedTuple):
         other_setting: says which setting has changed since its checkpoint was saved; or empty.
         other_weights: says the same of the weights with which the training begins.
         hashes: of these weights, from the first rank of each machine.
-        last_step: see ``Training``.
+        last_step, seed: see ``Training``.
     """
 
     is_stopped: bool
@@ -54,6 +63,7 @@ class Report(NamedTuple):
     other_weights: str
     hashes: dict[str, str]
     last_step: int | None
+    seed: int | None
 
 
 def begin_training(
@@ -61,7 +71,7 @@ def begin_training(
     model: torch.nn.Module | None,
     find: Callable[[Path], Iterable[Path]],
     asked: Any,
-    folders: Iterable[str | Path],
+    folders: Sequence[str | Path],
 ) -> Any:
     """Return the checkpoint that the trainer is to load, or ``asked``; all ranks must call.
 
@@ -73,13 +83,13 @@ def begin_training(
         folders: those into which the trainer saves checkpoints.
 
     Raises:
-        SystemExit: with 0 if the job was stopped, and with 2 if the output folder holds an
-            unfinished training that is not this one.
+        SystemExit: with 0 if the job was stopped or must start again, and with 2 if the output
+            folder is another machine's too, or holds an unfinished training that is not this one.
     """
     hashes = _hashes_of(model) if model is not None and is_first_local_rank() else {}
     training.look_for_checkpoint(find, asked)
-    with training.warning_if_folder_is_shared():
-        reports = _gather_reports(training, hashes)
+    require_own_folders(folders)
+    reports = _gather_reports(training, hashes)
     if any(report.is_stopped for report in reports):
         _end_stopped_program()
     other_settings = [report.other_setting for report in reports if report.other_setting]
@@ -90,6 +100,7 @@ def begin_training(
     if any(report.has_same_results for report in reports):
         other_weights = []
     if other_weights:
+        _start_again_if_seed_differs([report.seed for report in reports])
         training.forget_checkpoint()
     if other_weights and not any(report.has_asked for report in reports):
         if not any(report.has_trained for report in reports):
@@ -102,6 +113,48 @@ def begin_training(
         )
     training.mark_unfinished(folders, _agreed_hashes(reports))
     return asked if training.checkpoint is None else f"{training.checkpoint}"
+
+
+def require_same_data(
+    training: Training, readings: Sequence[Reading], rows: int | None, **settings: object
+) -> None:
+    """Refuse to resume with other data; all ranks must call, after ``begin_training``.
+
+    Args:
+        training: the one that is about to take its first step.
+        readings: its data sets.
+        rows: those of this machine in a step, if they are known.
+        settings: those that were not known to ``Training``.
+
+    Raises:
+        SystemExit: as ``begin_training``.
+    """
+    current = session.current()
+    data = settings | ({"the number of a machine's rows in a step": rows} if rows else {})
+    hashes = hash_data(readings) if is_first_local_rank() else {}
+    if not (current.roster.is_joining or current.roster.joins):  # Else the running job counts.
+        is_known = not is_first_local_rank() or bool(hashes.keys() & training.data.keys())
+        changes = training.other_data(data), training.other_data(hashes)
+        mine = [*changes, None if is_known and not changes[1] else training.seed]
+        with current.patient():
+            every = gather_values(current.world, mine, "the data of a training")
+        of_steps, of_rows, seeds = zip(*every, strict=True)
+        if not any(of_steps):
+            _start_again_if_seed_differs(seeds)
+        for sentence in filter(None, (*of_steps, *of_rows)):
+            stop_program(f"{sentence} {WAYS_ON}")
+    if is_first_local_rank():
+        training.mark("data", training.data or data | hashes)
+
+
+def _start_again_if_seed_differs(seeds: Sequence[int | None]) -> None:
+    """Let ``run`` start the program with the seed of its unfinished training, at most once."""
+    folder, task = current_run(), current_task()
+    seed = next((one for one in seeds if one not in (None, task.get("seed"))), None)
+    if folder and seed is not None and task["data"] != "own" and "has earlier seed" not in task:
+        folder.write(EARLIER_SEED, seed)
+        _say("the program starts again, with the random seed of its unfinished training.")
+        raise SystemExit(0)
 
 
 def is_stopped() -> bool:
@@ -135,6 +188,7 @@ def _gather_reports(training: Training, hashes: dict[str, str]) -> list[Report]:
         other_weights=training.other_weights(hashes),
         hashes=hashes,
         last_step=training.last_step,
+        seed=training.seed,
     )
     if (
         current.roster.is_joining

@@ -12,10 +12,12 @@ from gossip_hvd import messages
 from gossip_hvd.job.unattached import stop_program
 from gossip_hvd.minimum_versions import release
 from gossip_hvd.rendezvous.run_folder import current_task
-from gossip_hvd.torch.trainers.automatic.beginning import begin_training
+from gossip_hvd.torch.core.data.row_sample import Reading
+from gossip_hvd.torch.trainers.automatic.beginning import begin_training, require_same_data
 from gossip_hvd.torch.trainers.automatic.hugging_face_screen import shown_on_screen
-from gossip_hvd.torch.trainers.automatic.training import Training
+from gossip_hvd.torch.trainers.automatic.training import Training, shaping_steps
 from gossip_hvd.torch.trainers.hugging_face.resuming import complete_checkpoints, step_in
+from gossip_hvd.torch.trainers.hugging_face.settings import settings_of
 from gossip_hvd.torch.trainers.hugging_face.trainer import Setup, extend
 
 OLDEST = (4, 41)
@@ -40,7 +42,7 @@ SETTINGS = (
     "seed",
     "weight_decay",
 )
-"""If one of these has changed, the user means another training than the unfinished one."""
+"""The marker holds their values as they are, and those of all other settings as text."""
 
 
 def adopt(trainer: Any) -> None:
@@ -90,6 +92,10 @@ class _UnderRun(_Trainer):  # type: ignore[misc]
         checkpoint = begin_training(
             training, self.model, complete_checkpoints, resume_from_checkpoint, [output]
         )
+        given = self.args
+        rows = given.world_size * given.train_batch_size * given.gradient_accumulation_steps
+        reading = Reading(self.train_dataset, num_workers=given.dataloader_num_workers)
+        require_same_data(training, [reading], rows)
         self._gossip_last_step = training.last_step
         with shown_on_screen(self, dict(self._gossip_setup.options)):
             result = super().train(checkpoint, *args, **kwargs)
@@ -120,7 +126,8 @@ class _UnderRun(_Trainer):  # type: ignore[misc]
 
 
 def _settings_of(trainer: Any) -> dict[str, object]:
-    settings = {name: getattr(trainer.args, name, None) for name in SETTINGS}
+    settings: dict[str, object] = {**shaping_steps(settings_of(trainer))}
+    settings |= {name: getattr(trainer.args, name, None) for name in SETTINGS}
     config = getattr(trainer.model, "config", None)
     settings["the model"] = getattr(config, "name_or_path", None)
     data = trainer.train_dataset

@@ -8,20 +8,26 @@ from __future__ import annotations
 
 import zipfile
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from gossip_hvd.job import session
+from gossip_hvd.job.run_seed import has_seed_of_run, separate_noise
 from gossip_hvd.job.unattached import stop_program
 from gossip_hvd.rendezvous.run_folder import current_task
+from gossip_hvd.torch.core.data.random_state import RandomState
+from gossip_hvd.torch.core.data.row_sample import Reading
 from gossip_hvd.torch.trainers.automatic import training
-from gossip_hvd.torch.trainers.automatic.beginning import begin_training
+from gossip_hvd.torch.trainers.automatic.beginning import begin_training, require_same_data
 from gossip_hvd.torch.trainers.automatic.lightning_launch import prepare_launch, spawns
 from gossip_hvd.torch.trainers.automatic.lightning_screen import ScreenHooks
 from gossip_hvd.torch.trainers.lightning import searches
 from gossip_hvd.torch.trainers.lightning.checkpoints import savers_of
+from gossip_hvd.torch.trainers.lightning.data import batch_size_of
+from gossip_hvd.torch.trainers.lightning.settings import settings_of
 
 MODULES = {
     "lightning.pytorch": "gossip_hvd.torch.lightning",
@@ -58,6 +64,8 @@ class _UnderRun(ScreenHooks):
     """The hooks of the second callback."""
 
     package: str
+    _unchecked: tuple[training.Training, int] | None = None
+    _common_state: RandomState | None = None
 
     def __init__(self) -> None:
         # Taken here, since each call of ``fit`` may run in newly spawned processes.
@@ -83,14 +91,45 @@ class _UnderRun(ScreenHooks):
         self._number = None  # A further ``fit`` of this trainer takes the next one.
         folders = [one.dirpath for one in savers_of(trainer) if one.dirpath]
         folders = folders or [trainer.default_root_dir]
-        try:
+        with _failing_if_spawned(trainer):
             path = begin_training(this, trainer.lightning_module, _full_checkpoints, asked, folders)
-        except SystemExit as end:
-            if spawns(trainer.strategy):  # After code 0 the parent would wait for results for ever.
-                end.code = end.code or ENDED_BY_STOP
-            raise
         trainer.fit_loop.run = partial(_run_unless_finished, trainer, this)
+        self._unchecked = this, trainer.accumulate_grad_batches
         load(path, *more, **how)
+
+    def on_train_start(self, trainer: Any, *_: Any) -> None:
+        """Compare the data with the unfinished training's, and give each rank its own noise."""
+        if self._unchecked is None:
+            return
+        (this, accumulation), self._unchecked = self._unchecked, None
+        loaders = trainer.fit_loop._combined_loader.flattened
+        loaders = [] if trainer.reload_dataloaders_every_n_epochs else loaders
+        size = batch_size_of(loaders[0]) if loaders and not searches.tuned_names else None
+        rows = size and trainer.world_size * size * accumulation
+        settings = {} if searches.tuned_names else training.shaping_steps(settings_of(trainer))
+        with _failing_if_spawned(trainer):
+            require_same_data(this, [*map(Reading.of_loader, loaders)], rows, **settings)
+        if has_seed_of_run() and not current_task()["options"].get("same_batch"):
+            self._common_state = RandomState.current()
+            separate_noise(session.current().roster.data_shard[0])
+
+    def on_train_end(self, *arguments: Any) -> None:
+        """Let all machines split the data of a further training alike."""
+        super().on_train_end(*arguments)
+        if self._common_state is not None:
+            self._common_state.restore()
+            self._common_state = None
+
+
+@contextmanager
+def _failing_if_spawned(trainer: Any) -> Iterator[None]:
+    """After the exit code 0 of a spawned process, its parent would wait for results for ever."""
+    try:
+        yield
+    except SystemExit as end:
+        if spawns(trainer.strategy):
+            end.code = end.code or ENDED_BY_STOP
+        raise
 
 
 def _run_unless_finished(trainer: Any, this: training.Training) -> None:

@@ -2,8 +2,10 @@
 
 Most programs begin at step 0 unless their configuration names a checkpoint, and then overwrite what
 they have saved. So a *marker* file in the output folder says that a training is unfinished, with
-which settings, from which weights, and since when. ``run`` deletes it when the program has ended
-normally. This file knows one machine's disk; ``beginning.py`` decides with the other machines.
+which settings, seed and data, from which weights, and since when. ``run`` deletes it when the
+program has ended normally.
+
+This file knows one machine's disk; ``beginning.py`` decides with the other machines.
 """
 
 from __future__ import annotations
@@ -12,9 +14,10 @@ import itertools
 import json
 import math
 import os
+import re
 import socket
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,11 +29,13 @@ from gossip_hvd.rendezvous.run_folder import (
     read_json,
     write_json,
 )
+from gossip_hvd.settings import setting
+from gossip_hvd.torch.core.data.row_sample import HASH
 
 MARKER = "gossip_hvd_unfinished.json"
 
-PROBE = ".gossip_hvd_host_"
-"""With a host's name, a file that shows which machines have the same output folder."""
+NOT_OF_A_STEP = re.compile(r"eval|val_|save|predict|best|^do_|name$|_id$|time|date$")
+"""Finds the names of settings that may change when a training resumes."""
 
 SAME_BATCH = "the option --same-batch"
 """A setting of every training, since it decides how many steps an epoch has."""
@@ -63,6 +68,11 @@ def next_number() -> int:
     return next(_numbers)
 
 
+def shaping_steps(settings: Mapping[str, str]) -> dict[str, str]:
+    """Return those of a trainer's settings on which the weights after a step may depend."""
+    return {name: value for name, value in settings.items() if not NOT_OF_A_STEP.search(name)}
+
+
 class Training:
     """The next training of this process; a program may have several, one after the other.
 
@@ -91,6 +101,8 @@ class Training:
         self._settings[SAME_BATCH] = (
             "on" if current_task().get("options", {}).get("same_batch") else "off"
         )
+        if self._settings[SAME_BATCH] == "off":  # Each one adds its batch to a step.
+            self._settings["the number of machines"] = setting("MACHINES")
         self._resumed: dict[str, Any] = {}  # the marker's entry for the checkpoint
 
     def look_for_checkpoint(self, find: Callable[[Path], Iterable[Path]], asked: Any) -> None:
@@ -107,7 +119,7 @@ class Training:
         if entry is None:
             return
         entry["settings"].setdefault(SAME_BATCH, "off")  # Release 0.5.0 had no such option.
-        if asked and (entry["asked"] != self.asked or entry["settings"] != self._settings):
+        if asked and (entry["asked"] != self.asked or _changed(entry["settings"], self._settings)):
             return
         later = [one["since"] for key, one in entries.items() if int(key) > self._number]
         until = min(later, default=math.inf)
@@ -125,43 +137,33 @@ class Training:
             self.last_step = entry.get("last step")
             self._resumed = entry
 
-    @contextmanager
-    def warning_if_folder_is_shared(self) -> Iterator[None]:
-        """Around a collective operation: warn if another host has the same output folder."""
-        if not (self._is_local and is_first_local_rank()):
-            yield
-            return
-        folder = self._marker.parent
-        own = folder / f"{PROBE}{socket.gethostname()}"
-        with suppress(OSError):
-            folder.mkdir(parents=True, exist_ok=True)
-            own.touch()
-        try:
-            yield
-            others = [one for one in folder.glob(f"{PROBE}*") if one != own]
-        finally:
-            with suppress(OSError):
-                own.unlink()
-        if others:
-            messages.show(
-                f"{others[0].name.removeprefix(PROBE)} has the same output folder, {folder}. "
-                "Every machine writes its own checkpoints, so they may overwrite and damage each "
-                'other. Give each machine its own folder (docs/reference/clusters.md, "Slurm").'
-            )
-        for probe in others:  # It may be left over from a program that was killed.
-            with suppress(OSError):
-                probe.unlink()
+    @property
+    def seed(self) -> int | None:
+        """That of the job which has begun the checkpoint's training; None if it had none."""
+        was_seeded = self._resumed.get("settings", {}).get(SAME_BATCH) == "on"
+        seed: int | None = self._resumed.get("seed", 0 if was_seeded else None)  # up to 0.11.0
+        return seed
+
+    @property
+    def data(self) -> dict[str, Any]:
+        """What describes the data of the checkpoint's training; empty if nothing is known."""
+        return dict(self._resumed.get("data", {}))
 
     def other_setting(self) -> str:
         """Return a sentence if a setting has changed since the checkpoint's training began."""
-        for name, before in self._resumed.get("settings", {}).items():
-            now = self._settings.get(name, before)
-            if now != before:
-                return (
-                    f"{self._place} belongs to an unfinished training in which {name} was "
-                    f"{before}, and now it is {now}."
-                )
-        return ""
+        return self._describe_change(self._resumed.get("settings", {}), self._settings)
+
+    def other_data(self, data: Mapping[str, object]) -> str:
+        """Return a sentence if something that describes the data has changed since then."""
+        return self._describe_change(self.data, data)
+
+    def _describe_change(self, before: Mapping[str, object], now: Mapping[str, object]) -> str:
+        if not (name := _changed(before, now)):
+            return ""
+        change = f"in which {name} was {before[name]}, and now it is {now[name]}"
+        if name.startswith(HASH):
+            change = "whose training data had other rows"
+        return f"{self._place} belongs to an unfinished training {change}."
 
     def other_weights(self, hashes: Mapping[str, str]) -> str:
         """Return a sentence if the checkpoint's training began from weights with other hashes."""
@@ -191,7 +193,7 @@ class Training:
         if run is None or not is_first_local_rank():
             return
         if ended:
-            ended[-1].training._mark_last_step(ended[-1].last_step)
+            ended[-1].training.mark("last step", ended[-1].last_step)
         if not self._is_local:
             messages.show("the output folder is remote, so a restart will not resume by itself.")
             return
@@ -206,6 +208,8 @@ class Training:
                 "settings": self._settings,
                 "folders": sorted(known),
                 "asked": self.asked,
+                "seed": self.seed if self._resumed else current_task().get("seed"),
+                "data": self._resumed.get("data", {}),
                 "weights": self._resumed.get("weights") or dict(weights),
                 "last step": self.last_step,
             }
@@ -221,10 +225,11 @@ class Training:
         """Note that training has returned; it is finished if the program goes on to another one."""
         ended.append(Ended(self, first_step, last_step))
 
-    def _mark_last_step(self, step: int) -> None:
+    def mark(self, name: str, value: object) -> None:
+        """Add something to the entry that ``mark_unfinished`` has written."""
         entries = self._read_marker()
         with suppress(KeyError, OSError):
-            entries[f"{self._number}"]["last step"] = step
+            entries[f"{self._number}"][name] = value
             write_json(self._marker, entries)
 
     @property
@@ -235,6 +240,11 @@ class Training:
         """Return the entries of all trainings in this output folder, by their numbers."""
         found = read_json(self._marker)
         return found if isinstance(found, dict) else {}
+
+
+def _changed(before: Mapping[str, object], now: Mapping[str, object]) -> str:
+    """Return the first name that has two values; empty if none has."""
+    return next((name for name, value in before.items() if now.get(name, value) != value), "")
 
 
 def _time_of_disk(path: Path) -> float:

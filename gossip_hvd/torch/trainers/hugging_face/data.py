@@ -18,7 +18,6 @@ from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, SeedableR
 from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset
 from transformers.trainer_utils import has_length
 
-from gossip_hvd import messages
 from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.batches.shares import Batching, LossMean
 from gossip_hvd.batches.speeds import agree_on_division, declare_samples, is_under_run
@@ -31,8 +30,9 @@ from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
 from gossip_hvd.torch.core.data.epochs import PartOfEpoch
 from gossip_hvd.torch.core.data.fingerprint import Fingerprint, fingerprint_of, is_shared
-from gossip_hvd.torch.core.data.overlap import warn_of_overlap
+from gossip_hvd.torch.core.data.overlap import check_overlap
 from gossip_hvd.torch.core.data.row_sample import Reading
+from gossip_hvd.torch.core.data.streams import are_streams_equal
 from gossip_hvd.torch.trainers.hugging_face.speeds import TrainerBatching
 
 PLAIN_SAMPLERS = (
@@ -44,6 +44,11 @@ PLAIN_SAMPLERS = (
 
 UNKNOWN: Fingerprint = {"length": None}
 """The fingerprint of a named data set that a machine lacks."""
+
+WHOSE_STREAM = (
+    'Add --data shared (data="shared") if all machines get the same rows in the same order, and '
+    '--data own (data="own") if each gets rows of its own.'
+)
 
 GENERATED = "generation_batch_size"
 """The argument of TRL's GRPO and RLOO that counts the completions of all ranks at a time."""
@@ -110,7 +115,7 @@ class JobData:
         """The trainer is about to make its loader and to train."""
 
     def _compare_rows(self, kind: str, fingerprints: list[Fingerprint]) -> None:
-        """Warn if the machines' data overlap; a machine that resumes begins its loop twice."""
+        """Check if the machines' data overlap; a machine that resumes begins its loop twice."""
         if self._has_compared:
             return
         self._has_compared = True
@@ -122,7 +127,7 @@ class JobData:
             for name, part in dataset.items():
                 prints = [one.get("parts", {}).get(f"{name}", UNKNOWN) for one in fingerprints]
                 datasets[f" '{name}'"] = Reading(part, num_workers=workers), prints
-        warn_of_overlap(kind, datasets)
+        check_overlap(kind, datasets)
 
     def begin_training(self, step: int) -> None:
         """The machines have one model, and go on at this step."""
@@ -179,6 +184,9 @@ class TrainingData(JobData):
         every = self._every
         fingerprints = [one["fingerprint"] for one in every]
         self.is_shared = is_shared(data, fingerprints, 'attach(trainer, data="own")')
+        if data == "auto" and self.is_shared:
+            reading = Reading(trainer.train_dataset, num_workers=args.dataloader_num_workers)
+            self.is_shared = are_streams_equal(reading, WHOSE_STREAM) is not False
         if self.is_shared:
             self._require_fit(mine)
         self._is_even = not any(
@@ -205,7 +213,7 @@ class TrainingData(JobData):
             )
 
     def begin_loop(self) -> None:
-        """Warn if the machines' data are nearly equal."""
+        """Refuse data that are nearly equal."""
         self._compare_rows(self._kind, [one["fingerprint"] for one in self._every])
 
     def loader(self, make: Callable[[], Any]) -> Any:
@@ -246,13 +254,11 @@ class TrainingData(JobData):
         if is_stream and isinstance(loader, DataLoaderShard):
             self._require_even("a data set without a length")
         elif getattr(shard, "num_processes", 1) != ddp.size():
-            self.is_shared = False
-            messages.warn(
-                "undivided loader",
-                "this trainer's data loader cannot be divided among the machines, so each reads "
-                f"all of it. Use {NAME}, which works with any loader; or give the loader a "
-                "ddp.DistributedSampler, or prepare it with the accelerator.",
-                where="rank_0",
+            raise ConfigError(
+                "this trainer's data loader cannot be divided among the machines, so each would "
+                f"train on all rows. Use {NAME}, which works with any loader; or give the loader a "
+                "ddp.DistributedSampler, or prepare it with the accelerator. If it divides the "
+                'data by itself, add --data own (data="own").'
             )
         elif type(batches) is not BatchSampler:
             self._require_even(f"a {type(batches).__name__}")

@@ -1,9 +1,14 @@
-"""Tells from a trainer's classes how its loss combines the rows of a batch; it computes nothing."""
+"""Tells from a trainer's classes how its loss combines a batch's rows, or lets it compute one."""
 
 from __future__ import annotations
 
+import copy
 import inspect
+from collections import defaultdict
+from collections.abc import Callable
 from typing import Any
+
+from gossip_hvd.torch.core.data.division_test import Loss
 
 MEAN_OVER_LABELS = (
     "ForCausalLM",
@@ -46,6 +51,34 @@ def counts_labels(trainer: Any) -> bool:
     if _is_of_transformers(model):
         return type(model).__name__.endswith(MEAN_OVER_LABELS)
     return bool(getattr(trainer, "model_accepts_loss_kwargs", False))
+
+
+def loss_of(trainer: Any, count_items: Callable[[list[Any]], Any]) -> Loss:
+    """Return the trainer's loss; ``count_items`` gives its ``num_items_in_batch``."""
+
+    def of_batch(batch: Any) -> Any:
+        inputs, options = trainer._prepare_inputs(batch), {}
+        if (items := count_items([inputs])) is not None:
+            options["num_items_in_batch"] = items
+        attributes = {name: _copy_of(value) for name, value in vars(trainer).items()}
+        attributes, trainer.__dict__ = vars(trainer), attributes  # It may count or collect metrics.
+        try:
+            with trainer.compute_loss_context_manager():
+                return trainer.compute_loss(trainer.model, inputs, **options)
+        finally:
+            trainer.__dict__ = attributes
+
+    return Loss(trainer.model, of_batch, bool(trainer.args.bf16 or trainer.args.fp16))
+
+
+def _copy_of(value: Any) -> Any:
+    """Copy nested lists and dictionaries, but not what they hold."""
+    if type(value) is list:
+        return [*value]
+    if type(value) in (dict, defaultdict):
+        value = copy.copy(value)
+        value.update({key: _copy_of(one) for key, one in value.items()})
+    return value
 
 
 def _own_methods(trainer: Any, name: str) -> list[Any]:

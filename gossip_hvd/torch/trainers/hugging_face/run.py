@@ -27,7 +27,7 @@ from gossip_hvd import messages
 from gossip_hvd.adapter.gossip_permit import first_reader
 from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.job import session
-from gossip_hvd.loop.training_loop import EVALUATE, SAVE, STOP, TrainingLoop
+from gossip_hvd.loop.training_loop import EVALUATE, SAVE, STOP, TrainingLoop, needs_all_machines
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.torch.core.model.averaging import average_parameters
@@ -168,8 +168,9 @@ class TrainerRun:
             ).how_to_divide = (
                 "Let the machines meet by GOSSIP_HVD_MEET, so that the trainer's batches can differ"
             )
+        needs_all = needs_all_machines(options, same_batch=options["same_batch"])
         state = TrainerLoopState(trainer, self._resumed_from)
-        self._loop = TrainingLoop(state, saves=True)
+        self._loop = TrainingLoop(state, saves=True, needs_all=needs_all)
         self._has_begun = True
         plan = {"the number of optimizer steps": trainer.state.max_steps}
         step = self._loop.begin(trainer.state.global_step, plan)

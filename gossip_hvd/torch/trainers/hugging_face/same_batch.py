@@ -29,7 +29,11 @@ from gossip_hvd.torch.core.data.skipped_batches import warn_of_zero_loss
 from gossip_hvd.torch.core.data.step_reader import Source
 from gossip_hvd.torch.core.data.step_weights import OwnPass, Step
 from gossip_hvd.torch.trainers.hugging_face.data import GENERATED, JobData
-from gossip_hvd.torch.trainers.hugging_face.losses import allows_dividing_rows, counts_labels
+from gossip_hvd.torch.trainers.hugging_face.losses import (
+    allows_dividing_rows,
+    counts_labels,
+    loss_of,
+)
 
 CountItems = Callable[[list[Any]], Any]
 """Returns the trainer's ``num_items_in_batch`` for these batches."""
@@ -147,6 +151,7 @@ class SameBatchData(JobData):
                 sums_items=bool(getattr(trainer.args, "average_tokens_across_devices", False)),
                 counts_labels=counts_labels(trainer),
                 allows_dividing_rows=allows_dividing_rows(trainer),
+                loss=loss_of(trainer, self._count_items),
             )
         )
         self._is_reading = False

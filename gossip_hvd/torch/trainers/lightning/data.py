@@ -25,7 +25,7 @@ from torch.utils.data import (
 
 from gossip_hvd import messages
 from gossip_hvd.batches.sample_weight import sample_weight_of
-from gossip_hvd.batches.step_division import describe_grown_batch
+from gossip_hvd.batches.step_division import NAME, describe_grown_batch
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest
@@ -40,8 +40,9 @@ from gossip_hvd.torch.core.data.fingerprint import (
     is_same_data,
     is_shared,
 )
-from gossip_hvd.torch.core.data.overlap import warn_of_overlap
+from gossip_hvd.torch.core.data.overlap import check_overlap
 from gossip_hvd.torch.core.data.row_sample import Reading
+from gossip_hvd.torch.core.data.streams import are_streams_equal
 from gossip_hvd.torch.trainers.lightning.patches import Patches, callbacks_of, module_of
 
 PLAIN_SAMPLERS = (DistributedSampler, ddp.DistributedSampler)
@@ -111,6 +112,8 @@ class TrainingData:
         prints = [[one["data"][i] for one in every] for i in range(len(loaders))]
         if not self._spans_job:  # Loaders that are reloaded are not read again.
             compare_rows(self._kind, [] if self._has_compared else loaders, prints)
+            for loader in [] if self._has_compared or self._kind == "own" else loaders:
+                _refuse_equal_streams(loader)
             self._has_compared = True
         seeds = [one["saved seed"] for one in every if one["saved seed"] is not None]
         self._seed = [*seeds, every[0]["seed"]][0]
@@ -193,12 +196,10 @@ class TrainingData:
             return False
         if isinstance(sampler, DistributedSampler):
             if type(sampler) not in PLAIN_SAMPLERS and sampler.num_replicas != ddp.size():
-                messages.warn(
-                    "own sampler",
+                raise ConfigError(
                     f"your {type(sampler).__name__} divides the data among the ranks of one "
-                    "machine, so all machines read the same samples. Give it "
-                    "num_replicas=ddp.size() and rank=ddp.rank().",
-                    where="rank_0",
+                    "machine, so all machines would read the same samples. Give it "
+                    f"num_replicas=ddp.size() and rank=ddp.rank(), or use {NAME}."
                 )
             return type(sampler) in PLAIN_SAMPLERS
         return (
@@ -413,6 +414,19 @@ class _Skipping:
         yield from itertools.islice(self._sampler, count, None)
 
 
+def _refuse_equal_streams(loader: Any) -> None:
+    """Raise ConfigError if all machines would train on all rows; Lightning divides no stream."""
+    what_to_type = (
+        f"If all machines get the same rows, use {NAME}, or divide the stream by ddp.rank() and "
+        'ddp.size(). If each gets rows of its own, add --data own (data="own").'
+    )
+    if are_streams_equal(Reading.of_loader(loader), what_to_type):
+        raise ConfigError(
+            "the machines' streams begin with the same rows, so each row would be trained on once "
+            f"by every machine. {what_to_type}"
+        )
+
+
 def describe_remaining(trainer: Any) -> str:
     """Say how many steps remain, if that is known."""
     if trainer.fit_loop._combined_loader is None:  # Asking would make the loaders.
@@ -459,12 +473,12 @@ def global_seed() -> int:
 
 
 def compare_rows(kind: str, loaders: list[Any], prints: list[list[Fingerprint]]) -> None:
-    """Warn if these loaders' data overlap with other machines'; each has a list of fingerprints."""
+    """Check if these loaders' data overlap with other machines'; each has its fingerprints."""
     datasets = {}
     for number, loader in enumerate(loaders):
         name = f" in loader {number}" if len(loaders) > 1 else ""
         datasets[name] = Reading.of_loader(loader), prints[number]
-    warn_of_overlap(kind, datasets)
+    check_overlap(kind, datasets)
 
 
 def fingerprint_of_loader(loader: Any, *, reads: bool) -> Fingerprint:

@@ -17,7 +17,7 @@ from gossip_hvd.batches.speeds import require_own_launch, wants_same_batch
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
-from gossip_hvd.loop.training_loop import TrainingLoop
+from gossip_hvd.loop.training_loop import TrainingLoop, needs_all_machines
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor, own_state
 from gossip_hvd.torch.trainers.lightning import checkpoints, loggers
@@ -158,7 +158,9 @@ class Fit:
         trainer = self._trainer
         if trainer.strategy.restore_checkpoint_after_setup:
             self._attach_optimizers()
-        loop = TrainingLoop(self._resuming.state(), saves=True)
+        same_batch = isinstance(self._data, SameBatchData)
+        needs_all = needs_all_machines(self._options, same_batch=same_batch)
+        loop = TrainingLoop(self._resuming.state(), saves=True, needs_all=needs_all)
         self._resuming.begin(loop, self._plan)
         self._decisions = Decisions(trainer, self._patches, loop, self.replicas, self._spans_job)
         self._data.begin_training(partial(self._let_machines_join, loop))

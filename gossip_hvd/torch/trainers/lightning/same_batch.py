@@ -7,6 +7,7 @@ other machines compute, but calls no hook for them.
 from __future__ import annotations
 
 import copy
+import inspect
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -21,6 +22,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.terminal import screen
 from gossip_hvd.torch.core.data.deferred import RowLoader, can_defer, defer_loading
+from gossip_hvd.torch.core.data.division_test import Loss
 from gossip_hvd.torch.core.data.fingerprint import Fingerprint
 from gossip_hvd.torch.core.data.random_state import RandomState, generators_of
 from gossip_hvd.torch.core.data.same_batch import SameBatch
@@ -249,6 +251,7 @@ class SameBatchData:
             self._rows,
             "accumulate_grad_batches",
             interleaved=True,
+            loss=_loss_of(trainer),
         )
         self._same_batch.begin_epoch(source, self._saved["random state"] if is_saved else "")
         self._same_batch.read_from(itertools.islice(self._batches_of(fetcher), done, None))
@@ -338,6 +341,23 @@ class SameBatchData:
 
     def begin_at(self, index: int, loader_states: list[Any]) -> None:
         """Do nothing: an epoch skips the batches that the trainer has counted."""
+
+
+def _loss_of(trainer: Any) -> Loss | None:
+    """Return the loss of ``training_step``, without its logs; None under manual optimization."""
+    module = trainer.lightning_module
+
+    def of_batch(batch: Any) -> Any:
+        module.log = lambda *_, **__: None
+        batch = module._on_before_batch_transfer(trainer.precision_plugin.convert_input(batch))
+        batch = trainer.strategy.batch_to_device(batch)
+        index = (0,) if len(inspect.signature(module.training_step).parameters) > 1 else ()
+        with trainer.precision_plugin.train_step_context():
+            output = module.training_step(batch, *index)
+        return output["loss"] if isinstance(output, Mapping) else output
+
+    has_16_bits = "16" in f"{trainer.precision}"
+    return Loss(module, of_batch, has_16_bits) if module.automatic_optimization else None
 
 
 def _warning_of_hooks(trainer: Any) -> str:

@@ -1,0 +1,94 @@
+"""An unchanged program without a seed, which notes its rows; see ``test_run_defaults.py``.
+
+Its arguments are the trainer and words that choose its data and its loss.
+"""
+
+import os
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch.nn.functional import mse_loss
+from torch.utils.data import DataLoader, IterableDataset, random_split
+
+TRAINER, *WORDS = sys.argv[1:]
+ROWS, HELD_OUT, BATCH = 200, 40, 4
+
+
+def note(name, *values):
+    with Path(name).open("a") as file:
+        print(*values, file=file)
+
+
+def row(number):
+    return {"x": torch.tensor([float(number)]), "y": torch.tensor([float("relabelled" in WORDS)])}
+
+
+class Stream(IterableDataset):
+    def __iter__(self):
+        first = ROWS * (Path.cwd().name == "b" and "own" in WORDS)
+        return map(row, range(first, first + ROWS // 5))
+
+
+def loss_of(layer, x, y):
+    if layer.training:
+        note("trained", *x.flatten().int().tolist())
+        print(f"pass {len(Path('trained').read_text().splitlines())} ", flush=True)
+        time.sleep(0.1 * ("slowly" in WORDS))
+    return mse_loss(layer(x / ROWS), y + 1, reduction="sum" if "summed" in WORDS else "mean")
+
+
+def with_transformers(layer, data):
+    from transformers import Trainer, TrainingArguments
+
+    class Model(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.layer = layer
+
+        def forward(self, x, y):
+            return {"loss": loss_of(layer, x, y)}
+
+    settings = TrainingArguments(
+        os.environ.get("OUTPUT", "out"),
+        num_train_epochs=1,
+        max_steps=ROWS // 5 // BATCH if "stream" in WORDS else -1,
+        per_device_train_batch_size=BATCH * (2 if "larger" in WORDS else 1),
+        optim="sgd",
+        learning_rate=0.1,
+        report_to="none",
+        disable_tqdm=True,
+    )
+    Trainer(Model(), settings, train_dataset=data).train()
+
+
+def with_lightning(layer, data):
+    import lightning.pytorch as pl
+
+    class Model(pl.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = layer
+
+        def training_step(self, batch):
+            return loss_of(layer, **batch)
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    folder = os.environ.get("OUTPUT", "out")
+    trainer = pl.Trainer(
+        max_epochs=1, default_root_dir=folder, logger=False, enable_progress_bar=False
+    )
+    trainer.fit(Model(), DataLoader(data, BATCH * (2 if "larger" in WORDS else 1)))
+
+
+if "seeded" in WORDS:
+    torch.manual_seed(0)
+train, held_out = random_split([*map(row, range(ROWS))], [ROWS - HELD_OUT, HELD_OUT])
+note("held out", *sorted(held_out.indices))
+linear = torch.nn.Linear(1, 1)
+fit = with_transformers if TRAINER == "transformers" else with_lightning
+fit(linear, Stream() if "stream" in WORDS else train)
+note("weights", linear.weight.item(), linear.bias.item())

@@ -1,0 +1,123 @@
+"""On two machines, ``run`` trains what the plain program trains, or refuses before a step."""
+
+from __future__ import annotations
+
+import signal
+import sys
+from importlib.util import find_spec
+
+import pytest
+from launch import PROGRAMS
+from machines import UNUSED
+from ports import free_port
+from run_commands import RunMachines
+
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.default_method]
+
+ROWS, BATCH = 200, 4
+OTHER = {"transformers": "lightning", "lightning": "transformers"}
+
+
+class Job:
+    """The program ``run_defaults.py`` under one trainer, on the machines a and b."""
+
+    def __init__(self, machines, folder, trainer):
+        self.machines, self.folder, self.trainer = machines, folder, trainer
+        self.environ = {"GOSSIP_TESTS_HIDDEN": f"{UNUSED} tensorflow keras {OTHER[trainer]}"}
+
+    def program(self, words):
+        return sys.executable, PROGRAMS / "run_defaults.py", self.trainer, *words.split()
+
+    def start(self, words="", flags="", names="ab", **environ):
+        places = {"a": self.machines.settings["MEET"], "b": f"127.0.0.1:{free_port()}"}
+        command, environ = (*flags.split(), "--", *self.program(words)), self.environ | environ
+        return [self.machines.run(n, *command, environ=environ, LISTEN=places[n]) for n in names]
+
+    def interrupt(self, words):
+        a, b = self.start(words)
+        b.wait_for("pass 12 ")
+        b.process.send_signal(signal.SIGINT)
+        a.wait_for("waits until the lost machine is started again")
+        a.process.send_signal(signal.SIGINT)
+        for one in (a, b):
+            one.ends(well=False)
+
+    def refusal(self, *arguments, **options):
+        before = self.numbers("trained")
+        texts = [one.ends(well=False).text for one in self.start(*arguments, **options)]
+        assert self.numbers("trained") == before
+        return texts[0]
+
+    def numbers(self, file, names="ab"):
+        paths = [path for name in names if (path := self.folder / name / file).exists()]
+        return [float(word) for path in paths for word in path.read_text().split()]
+
+
+@pytest.fixture(params=OTHER)
+def job(request, tmp_path):
+    if not find_spec(request.param):
+        pytest.skip(f"{request.param} is not installed")
+    with RunMachines(tmp_path) as machines:
+        yield Job(machines, tmp_path, request.param)
+
+
+def test_the_job_waits_for_a_lost_machine_which_then_makes_the_same_split(job):
+    a, b = job.start("slowly")
+    b.wait_for("pass 3 ")
+    b.kill()
+    a.wait_for("waits until the lost machine is started again")
+    for one in (a, *job.start("slowly", names="b")):
+        one.ends()
+    trained, held_out = job.numbers("trained"), {*job.numbers("held out")}
+    assert len(held_out) == 40
+    assert not held_out & {*trained}
+    assert len(trained) == len({*trained}) >= ROWS - len(held_out) - 3 * BATCH
+
+
+def test_a_rerun_is_the_same_training_or_is_refused(job):
+    job.interrupt("slowly")
+    held_out = {*job.numbers("held out")}
+    assert "whose training data had other rows" in job.refusal("relabelled")
+    for one in job.start():
+        assert "with the random seed of its unfinished training" in one.ends().text
+    trained = job.numbers("trained")
+    assert not held_out & {*trained}
+    assert len(trained) == len({*trained}) >= ROWS - len(held_out) - 3 * BATCH
+
+
+def test_streams_of_their_own_are_read_whole(job):
+    for one in job.start("stream own"):
+        one.ends()
+    assert {*job.numbers("trained")} == {*range(40), *range(ROWS, ROWS + 40)}
+
+
+def test_machines_with_one_output_folder_are_refused(job):
+    assert "save into the same folder" in job.refusal(OUTPUT=f"{job.folder / 'shared'}")
+
+
+def test_the_rows_of_a_summed_loss_are_not_divided(job):
+    assert "off by 50%" in job.refusal("summed", "--same-batch")
+
+
+@pytest.mark.release
+def test_the_rows_of_a_mean_are_divided_and_give_the_plain_weights(job):
+    job.machines.start("c", *job.program("seeded"), environ=job.environ, MEET="").ends()
+    for one in job.start("seeded", "--same-batch --method allreduce"):
+        one.ends()
+    assert job.numbers("weights", "a") == pytest.approx(job.numbers("weights", "c"), abs=1e-5)
+
+
+@pytest.mark.release
+def test_a_rerun_with_a_larger_batch_is_refused(job):
+    job.interrupt("slowly seeded")
+    assert "rows in a step was 4, and now it is 8" in job.refusal("larger seeded")
+
+
+@pytest.mark.release
+def test_one_stream_is_divided_or_refused(job):
+    if job.trainer == "lightning":
+        assert "streams begin with the same rows" in job.refusal("stream")
+        return
+    for one in job.start("stream"):
+        one.ends()
+    assert not {*job.numbers("trained", "a")} & {*job.numbers("trained", "b")}
