@@ -23,8 +23,8 @@ MEGABITS = round(8e-6 * BERT_BYTES / (TRANSFER_OVER_COMPUTE * SLEEP), 1)
 FRAMEWORKS = "", "Keras: "
 """The prefixes of the entrants' names."""
 
-IN_FIT = f"Keras: {BASELINE}", f"Keras: {DEFAULT}"
 LONG = 1500
+"""The steps of a further run of Keras with only the import changed."""
 
 
 def by_seed(name: str, steps: int) -> list[Case]:
@@ -41,7 +41,8 @@ def _rows(framework: str) -> list[tuple[str, int]]:
 
 def cases() -> list[Case]:
     """Return all runs."""
-    rows = [*(row for one in FRAMEWORKS for row in _rows(one)), (IN_FIT[-1], STEPS)]
+    rows = [row for one in FRAMEWORKS for row in _rows(one)]
+    rows += [(f"Keras: {DEFAULT}", steps) for steps in (STEPS, LONG)]
     return [case for row in rows for case in by_seed(*row)]
 
 
@@ -73,23 +74,17 @@ def report(runs: Runs) -> str:
 
 
 def default_report(runs: Runs) -> str:
-    """Return Keras's runs of equal length, and ``LONG`` ones if the later steps went on alike."""
-    baseline, ours = (runs[by_seed(name, STEPS)[0]] for name in IN_FIT)
-
-    def speed_up(steps: int) -> str:
-        their, our = (
-            run["seconds"][-1] + (steps - STEPS) * run["later_step"] for run in (baseline, ours)
-        )
-        return f"**{their / our:.2f}**"
-
-    rows = [
-        [name, f"{run['loss']:.3f}", f"{run['seconds'][-1]:.0f}", f"{1e3 * run['later_step']:.0f}"]
-        for name, run in zip(IN_FIT, (baseline, ours), strict=True)
-    ]
-    rows[0] += "", ""
-    rows[1] += speed_up(STEPS), speed_up(LONG)
-    head = ["test loss", "whole run, s", "a step, ms", "speed-up", f"in {LONG:,} steps"]
-    return markdown([f"{STEPS} steps", *head], rows)
+    """Return Keras's runs with only the import changed; Horovod's long run is extrapolated."""
+    baseline, rows = runs[by_seed(f"Keras: {BASELINE}", STEPS)[0]], []
+    for steps in (STEPS, LONG):
+        ours = runs[by_seed(f"Keras: {DEFAULT}", steps)[0]]
+        their, our = baseline["seconds"][-1], ours["seconds"][-1]
+        their += (steps - STEPS) * baseline["later_step"]
+        seconds = f"{their:.0f}" if steps == STEPS else f"*{their:.0f}*", f"{our:.0f}"
+        gap = f"{100 * (ours['loss'] / baseline['loss'] - 1):+.1f}" if steps == STEPS else ""
+        rows.append([f"{steps:,}", *seconds, gap, f"**{their / our:.2f}**"])
+    head = ["steps", "Horovod in fp16, s", "the default, s", "test loss, % more", "speed-up"]
+    return markdown(head, rows)
 
 
 TABLES: Tables = {

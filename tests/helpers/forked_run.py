@@ -25,6 +25,7 @@ def run_program(program, disks, **how):
         os.environ.update(GOSSIP_HVD_RUN_DIR=f"{folder.path}", GOSSIP_HVD_SPEED="1")
         sys.path.append(inject(folder.path)["PYTHONPATH"].split(os.pathsep)[0])
         startup._run_other_sitecustomize = lambda: None
+        startup.RUN_FOLDER = f"{folder.path}"
         startup._start()
         disk = Path(disks, os.environ["GOSSIP_HVD_NODE"])
         disk.mkdir(exist_ok=True)

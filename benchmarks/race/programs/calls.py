@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import random
 import re
 import time
 from collections.abc import Iterable
@@ -93,3 +92,5 @@ for _ in range(given.steps):
 (given.out / f"{RANK}.json").write_text(json.dumps(results))
 if given.interface == "ddp" and OPTIONS:
     import_module("gossip_hvd.torch.ddp").shutdown()
+if given.interface == "ddp":
+    os._exit(0)  # gloo's threads may abort a process whose interpreter shuts down.

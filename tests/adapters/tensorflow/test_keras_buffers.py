@@ -13,6 +13,7 @@ from rank import Rank
 from ranks import Job, on_ranks
 
 import gossip_hvd.keras as hvd
+from gossip_hvd.tensorflow.keras.callbacks.checkpoint import finished_fits
 
 CODES = np.arange(8, dtype="float32").reshape(4, 2)
 
@@ -70,5 +71,6 @@ def test_the_callback_and_a_restore_on_other_nodes_keep_a_codebook(me: Rank) -> 
         model.fit(*data(me.rank), epochs=1, verbose=0, callbacks=callbacks)
         assert_merged(model)
         hvd.shutdown()
+        finished_fits.clear()  # as in another process
     me.gather(None)
     shutil.rmtree(folder, ignore_errors=True)

@@ -364,7 +364,7 @@ def test_a_checkpoint_of_another_model_is_refused(me: Rank) -> None:
     folder = shared(me, "other")
     trained(me, sgd(), callbacks=[hvd.callbacks.GossipCheckpoint(folder)])
     with pytest.raises(CheckpointError, match="other shapes"):
-        trained(me, sgd(), small(), callbacks=[hvd.callbacks.GossipCheckpoint(folder)])
+        trained(me, sgd(), small(), epochs=2, callbacks=[hvd.callbacks.GossipCheckpoint(folder)])
 
 
 @pytest.mark.extended(except_rows="2x1-auto-keras-torch")

@@ -208,11 +208,9 @@ def test_checkpoints_name_what_they_cannot_continue(me: Rank) -> None:
         shutil.rmtree(folder, ignore_errors=True)
     me.settle()
     saving = hvd.callbacks.GossipCheckpoint(folder)
-    with lines() as found:
-        trained(me, sgd(), small(), callbacks=[saving])
+    trained(me, sgd(), small(), callbacks=[saving])
+    with pytest.raises(ConfigError, match="Give each training a directory of its own"):
         trained(me, sgd(), small(), callbacks=[saving])  # the next part of a cross-validation
-    told = [line for line in found if "give each training a folder of its own" in line]
-    assert len(told) == (me.rank == 0)
     model = compiled(sgd(), small())
     model.second = sgd()
     with pytest.raises(ConfigError, match="also trains with second"):

@@ -13,6 +13,7 @@ from rank import Rank
 from ranks import Job, on_ranks
 
 import gossip_hvd.keras as hvd
+from gossip_hvd.tensorflow.keras.callbacks.checkpoint import finished_fits
 from gossip_hvd.tensorflow.keras.callbacks.progress import FitProgress
 
 
@@ -57,6 +58,7 @@ def test_callbacks_see_the_skipped_batches_and_the_epoch_keeps_its_metrics(me: R
 
             with mock.patch.object(FitProgress, "snapshot", saved):
                 whole = fitted(me, Shrinking(), checkpoint, Saving())
+            finished_fits.clear()  # as in another process
             resuming = hvd.callbacks.GossipCheckpoint(folder, every=9, on_terminate=True)
             np.testing.assert_array_equal(fitted(me, seeing := Shrinking(), resuming), whole)
         assert len(seeing.losses) == 4
