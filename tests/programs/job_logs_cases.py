@@ -46,7 +46,7 @@ def case_ranks_are_renumbered_between_sending_and_waiting():
         current.reports.poll = poll_after_the_loss
         say("rows", logs.exchange(1, {"loss": 0}))
 
-    job = run_job(program)
+    job = run_job(program, ON_NODE_LOSS="continue")
     require(job, [0, -9])
     assert job[0].said("rows") == [[]]
 
@@ -74,7 +74,7 @@ def case_a_survivors_row_counts_if_it_comes_after_the_loss():
             say("rows", logs.exchange(1, {"loss": machine}))
         knows_of_loss.release()
 
-    job = run_job(program, machines=3)
+    job = run_job(program, machines=3, ON_NODE_LOSS="continue")
     require(job, [-9, 0, 0])
     assert job[1].said("rows") == [[{"loss": 2}]]
     assert job[2].said("rows") == [[{"loss": 1}]]

@@ -59,9 +59,11 @@ class Module(pl.LightningModule):
 
     def training_step(self, batch, _):
         points, targets, rows = batch
-        say("rows", [self.global_step, rows.tolist()])
-        self.each_pass(self.global_step)
-        points = torch.nn.functional.dropout(points, self.dropout) if self.dropout else points
+        if self.training:  # The job first tests the loss, in evaluation mode.
+            say("rows", [self.global_step, rows.tolist()])
+            self.each_pass(self.global_step)
+        if self.dropout:
+            points = torch.nn.functional.dropout(points, self.dropout, self.training)
         loss = torch.nn.functional.mse_loss(self.net(points), targets)
         self.log("loss", loss, on_step=True, on_epoch=True, batch_size=len(rows))
         return loss
@@ -139,9 +141,10 @@ def case_machines_divide_the_passes():
 
 
 def case_machines_divide_the_rows():
-    for kind in (Module, Manual):
+    for kind, rows in ((Module, "tested"), (Manual, "always")):
         program = partial(fit, size=8, kind=kind, accumulate_grad_batches=1)
-        require_same_training(*plain_and_job(program), logs=["loss_step", "val"])
+        require_same_training(*plain_and_job(program, DIVIDE_ROWS=rows), logs=["loss_step", "val"])
+    refused(program, ["steps its optimizers itself", "GOSSIP_HVD_DIVIDE_ROWS=always"])
 
 
 def case_a_reloaded_loader_keeps_its_order():
@@ -160,7 +163,7 @@ def case_batches_that_the_module_accumulates_have_noise_of_their_own():
                 self.optimizers().zero_grad()
 
     how = {"kind": Accumulating, "size": 8, "accumulate_grad_batches": 1}
-    job = run_job(lambda machine: fit(machine, EXACT, **how))
+    job = run_job(lambda machine: fit(machine, EXACT, **how), DIVIDE_ROWS="always")
     require(job, [0, 0])
     assert len({value for end in job for value in end.said("noise")}) == 2 * 18
     assert job[0].said("decision") == job[1].said("decision")
@@ -172,17 +175,17 @@ def case_hooks_and_gathers_that_miss_rows_are_named():
         def on_train_batch_end(self, *_):
             self.all_gather(torch.ones(1))
 
-    for passes, counts in ((2, [1, 0, 0]), (1, [0, 1, 1])):
+    for passes, counts in ((2, [1, 0]), (1, [0, 1])):
         how = {"kind": Hooked, "size": 8, "accumulate_grad_batches": passes, "max_epochs": 1}
         job = run_job(partial(fit, options=EXACT, **how))
         require(job, [0, 0])
-        words = "Hooked.on_train_batch_end", "all_gather returns only", "mean over independent"
+        words = "Hooked.on_train_batch_end", "all_gather returns only"
         assert [*map(job[1].text.count, words)] == counts, job[1].text
 
 
 def case_the_ranks_of_an_unseeded_program_under_run_draw_different_noise():
     def program(machine):
-        random_state.is_under_run = lambda: True
+        random_state.has_seed_of_run = lambda: True
         fit(machine, EXACT, max_steps=3, each_pass=lambda *_: say("noise", torch.rand(()).item()))
 
     job = run_job(program, ranks=2)
@@ -307,7 +310,7 @@ def case_skips_that_cannot_be_shared_from_the_start_are_named():
     how = {"loader": ordered, "size": 8, "accumulate_grad_batches": 1, "max_epochs": 2}
     words = {Zero: "was exactly 0", NoBackward: "on some machines only", Hidden: "returned None"}
     for kind, cause in words.items():
-        job = run_job(partial(fit, options=EXACT, kind=kind, **how), SPEED=1)
+        job = run_job(partial(fit, options=EXACT, kind=kind, **how), SPEED=1, DIVIDE_ROWS="always")
         text = require(job, [0, 0])
         assert job[1].text.count(cause) == 1, text
     assert not any(job[0].said("skipped")[5:])

@@ -158,7 +158,8 @@ def test_the_best_file_knows_its_score_without_a_checkpoint(me: Rank) -> None:
         if me.rank == 0:
             model.save(paths[0])  # a file without a score
         fit(me, 5, *best(), model=model, initial_epoch=4)
-        assert ["model of an earlier training" in line for line in said] == [True] * (me.rank == 0)
         me.settle()
-        fit(me, 1, *best())  # A new training replaces the files.
+        assert weight_in(f"{folder}/earlier-1-best.{MODEL}") != weight_in(paths[0])
+        me.settle()
+        fit(me, 1, *best())  # A new training takes the names of the files.
         assert [weight_in(path) for path in paths] == [0.5] * 2

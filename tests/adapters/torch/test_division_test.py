@@ -37,7 +37,9 @@ def error_with(loss, *layers):
     model = nn.Sequential(nn.Linear(8, 8), *layers, nn.Dropout(), nn.Linear(8, 3))
     x, y = torch.randn(8, 8), torch.tensor([0, 0, 0, 1, 2, 2, 1, 0])
     parts = [((x[rows].clone(), y[rows]), 0.5) for rows in (slice(4), slice(4, 8))]
-    return error_of_division(Loss(model, lambda batch: loss(model, *batch)), (x, y), parts), model
+    return error_of_division(
+        Loss(model, lambda batch, *_: loss(model, *batch)), (x, y), parts
+    ), model
 
 
 @pytest.mark.parametrize("name", [*RIGHT, *WRONG])

@@ -185,7 +185,7 @@ def test_request_stop_saves_on_all_and_the_epoch_goes_on_afterwards(tmp_path):
 
 @pytest.mark.release
 def test_sigterm_lets_a_machine_save_and_leave_and_the_tracker_passes_on(tmp_path):
-    with Job("lightning", tmp_path) as job:
+    with Job("lightning", tmp_path, ON_NODE_LOSS="continue") as job:
         signal = {"killed at": 1, "signal": "SIGTERM"}
         a, b = job.run_both({"steps": 60, "pause": 0.05}, signal)
         assert a.ends(well=False).process.returncode == 143, a.text
@@ -252,7 +252,7 @@ def test_gossip_strategy_joins_a_running_job(tmp_path):
         "pause": 0.05,
         "trainer": {"limit_val_batches": 1},
     }
-    with Job("lightning", tmp_path) as job:
+    with Job("lightning", tmp_path, ON_NODE_LOSS="continue") as job:
         a, b = job.run_both(endless, {"killed at": 2})
         a.ends(well=False)
         b.wait_for('"step": 6')
@@ -325,7 +325,7 @@ def test_a_machine_returns_to_a_sharded_job(tmp_path):
     pytest.importorskip("torch", minversion="2.6")
     pytest.importorskip("lightning", minversion="2.3")
     options = {"steps": 12_000, "batch": 2, "pause": 0.2}
-    with Job("lightning", tmp_path) as job:
+    with Job("lightning", tmp_path, ON_NODE_LOSS="continue") as job:
         lost = sharded(job, "a", {**options, "killed at": 2})
         lost[0].wait_for("gossip_hvd: ")
         ranks = sharded(job, "b", options)

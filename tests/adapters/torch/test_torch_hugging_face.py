@@ -80,7 +80,7 @@ def test_machines_with_data_of_their_own_read_all_of_it(tmp_path):
 @pytest.mark.release
 def test_sigterm_lets_a_machine_save_and_leave(tmp_path):
     common = {"steps": 60, "pause": 0.05, "arguments": {"save_strategy": "no"}}
-    with Job("transformers", tmp_path) as job:
+    with Job("transformers", tmp_path, ON_NODE_LOSS="continue") as job:
         a, b = job.run_both(common, {"killed at": 3, "signal": "SIGTERM"})
         assert a.ends(well=False).process.returncode == 143
         assert steps_of(b.ends())[-1] == 59

@@ -34,12 +34,13 @@ class Loss(NamedTuple):
 
     Attributes:
         model: which it trains, without DDP.
-        of_batch: returns the loss of a batch as the loader yields it; None if the program skips it.
+        of_batch: returns the loss of some rows, given these, their whole batch and their weight in
+            it; None if the program skips them.
         has_16_bits: whether it computes in mixed precision.
     """
 
     model: torch.nn.Module
-    of_batch: Callable[[Any], torch.Tensor | None]
+    of_batch: Callable[[Any, Any, float], torch.Tensor | None]
     has_16_bits: bool = False
 
 
@@ -51,8 +52,8 @@ def error_of_division(loss: Loss, batch: Any, parts: Sequence[tuple[Any, float]]
         batch: all rows.
         parts: the batch of each, and its weight.
     """
-    whole = _sample_of_gradient(loss, batch)
-    samples = [(_sample_of_gradient(loss, part), weight) for part, weight in parts if weight]
+    samples = [(_sample_of_gradient(loss, part, batch, w), w) for part, w in parts if w]
+    whole = _sample_of_gradient(loss, batch, batch, 1.0)
     found = [weight * sample for sample, weight in samples if sample is not None]
     if whole is None or len(found) < len(samples) or not whole.norm() > 0:
         return 0.0  # The program skips this batch.
@@ -62,12 +63,12 @@ def error_of_division(loss: Loss, batch: Any, parts: Sequence[tuple[Any, float]]
     return error if error > (tolerance if len(whole) > 1 else tolerance / 10) else 0.0
 
 
-def _sample_of_gradient(loss: Loss, batch: Any) -> torch.Tensor | None:
+def _sample_of_gradient(loss: Loss, rows: Any, batch: Any, weight: float) -> torch.Tensor | None:
     """Return some values of the gradient, or the loss if only ``backward`` can give a gradient."""
     trained = [p for p in loss.model.parameters() if p.requires_grad]
     is_sharded = any(map(is_dtensor, trained))
     with _in_evaluation_and_unchanged(loss.model), seeded(), torch.set_grad_enabled(not is_sharded):
-        value = loss.of_batch(batch)
+        value = loss.of_batch(rows, batch, weight)
         if value is None:
             return None
         gradients: Sequence[torch.Tensor | None] = ()

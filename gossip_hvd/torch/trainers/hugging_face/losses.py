@@ -56,10 +56,11 @@ def counts_labels(trainer: Any) -> bool:
 def loss_of(trainer: Any, count_items: Callable[[list[Any]], Any]) -> Loss:
     """Return the trainer's loss; ``count_items`` gives its ``num_items_in_batch``."""
 
-    def of_batch(batch: Any) -> Any:
-        inputs, options = trainer._prepare_inputs(batch), {}
-        if (items := count_items([inputs])) is not None:
-            options["num_items_in_batch"] = items
+    def of_batch(rows: Any, batch: Any, weight: float) -> Any:
+        options = {}
+        if (items := count_items([batch])) is not None:
+            options["num_items_in_batch"] = weight * items  # as ``own_passes`` has them
+        inputs = trainer._prepare_inputs(rows)
         attributes = {name: _copy_of(value) for name, value in vars(trainer).items()}
         attributes, trainer.__dict__ = vars(trainer), attributes  # It may count or collect metrics.
         try:

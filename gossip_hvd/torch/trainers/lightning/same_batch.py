@@ -347,7 +347,7 @@ def _loss_of(trainer: Any) -> Loss | None:
     """Return the loss of ``training_step``, without its logs; None under manual optimization."""
     module = trainer.lightning_module
 
-    def of_batch(batch: Any) -> Any:
+    def of_batch(batch: Any, *_: object) -> Any:
         module.log = lambda *_, **__: None
         batch = module._on_before_batch_transfer(trainer.precision_plugin.convert_input(batch))
         batch = trainer.strategy.batch_to_device(batch)
