@@ -51,7 +51,8 @@ def _blocks_in(shape: Sequence[int], count: int) -> NDArray[np.int64]:
     size, rows = math.prod(shape), shape[0] if len(shape) > 1 else 1
     columns = size // rows
     places = places_in(rows, count) * columns + np.arange(count) * columns // count
-    return np.minimum(places // BLOCK, size // BLOCK - 1)
+    blocks: NDArray[np.int64] = np.minimum(places // BLOCK, size // BLOCK - 1)
+    return blocks
 
 
 def spread(items: Sequence[T], most: int) -> list[T]:
