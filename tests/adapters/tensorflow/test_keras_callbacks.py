@@ -507,7 +507,7 @@ def test_a_second_training_neither_takes_nor_deletes_the_files_of_the_first(me: 
     with pytest.raises(ConfigError, match="a directory of its own"):
         trained(me, sgd(), epochs=2, callbacks=callbacks())
     assert model.fit(*data(me.rank), verbose=0, callbacks=callbacks()[:1]).epoch == [0]
-    trained(me, sgd(), epochs=2, callbacks=callbacks(resume=False))
+    trained(me, sgd(), epochs=3, callbacks=callbacks(resume=False))
     me.settle()
-    assert sorted(one.name[-1] for one in folder.glob("checkpoint-*")) == ["2", "4"]
+    assert sorted(one.name[-1] for one in folder.glob("checkpoint-*")) == ["2", "5"]
     assert (folder / f"earlier-1-{best.name}").read_bytes() == first != best.read_bytes()

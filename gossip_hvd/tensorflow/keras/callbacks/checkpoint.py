@@ -162,11 +162,11 @@ class GossipCheckpoint(Callback):
         return int((self.params or {}).get("epochs") or 0)
 
     def _must_resume(self) -> bool:
-        """Return whether to load the newest checkpoint; a model that has saved it is further."""
+        """Return whether to load the newest checkpoint, which only more epochs continue."""
         last = finished_fits.get(self.directory, FinishedFit())
         is_same_model = last.model() is self.model
-        is_repeated = not is_same_model and 0 < self._epochs <= last.epochs
-        if self.resume and is_repeated and folder.finished(self.directory):
+        is_repeated = 0 < self._epochs <= last.epochs
+        if self.resume and is_repeated and not is_same_model and folder.finished(self.directory):
             raise ConfigError(
                 f"GossipCheckpoint would begin this fit with the weights in {self.directory}, "
                 "which an earlier fit of this program has trained in another model. Give each "
@@ -176,7 +176,7 @@ class GossipCheckpoint(Callback):
         if not is_same_model:
             job.runs.pop(self.directory, None)
         self._has_saved = last.has_saved and is_same_model
-        return self.resume and not self._has_saved
+        return self.resume and not (self._has_saved and is_repeated)
 
     @property
     def _handles_sigterm(self) -> bool:
