@@ -34,7 +34,8 @@ def too_coarse(gradients, *, is_linear=False):
 def test_raw_features_need_normalization_under_adam_only(nodes):
     gradients = noise(shape=(8, nodes, 2, 256))
     assert too_coarse(gradients) == {"2"}
-    assert too_coarse(RAW * gradients) - {"7"} == {"4", "2", "rotated"}
+    on_many_nodes = {"7"} if nodes == 64 else set()
+    assert too_coarse(RAW * gradients) == {"4", "2", "rotated"} | on_many_nodes
     assert too_coarse(RAW * gradients, is_linear=True) == {"2"}
 
 

@@ -46,33 +46,25 @@ def test_lightnings_guides(package: str) -> None:
     assert "all passed" in done.out
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("launcher", ["torchrun", "mpirun"])
-def test_callbacks_give_what_ddp_gives(launcher: str, tmp_path: Path) -> None:
+def assert_passes_with_both_trainers(program: Path, launcher: str, folder: Path) -> None:
     if not all(map(importlib.util.find_spec, ("transformers", "lightning"))):
         pytest.skip("transformers or lightning is not installed")
     environ = {"GOSSIP_HVD_NODE_SIZE": "1", **with_packages("transformers")}
     environ["GOSSIP_TESTS_HIDDEN"] += " tensorflow"
-    program = PROGRAMS / "callbacks_job.py"
-    done = launch(
-        program, 2, f"{tmp_path}", launcher=launcher, limit=120, environ=environ, cold=True
-    )
+    done = launch(program, 2, f"{folder}", launcher=launcher, limit=120, environ=environ, cold=True)
     assert done.code == 0, done.text
     assert done.out.count("all passed") == 2
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("launcher", ["torchrun", "mpirun"])
+def test_callbacks_give_what_ddp_gives(launcher: str, tmp_path: Path) -> None:
+    assert_passes_with_both_trainers(PROGRAMS / "callbacks_job.py", launcher, tmp_path)
 
 
 @pytest.mark.extended
 def test_by_default_they_gossip_only_where_no_callback_can_see_it(tmp_path: Path) -> None:
-    if not all(map(importlib.util.find_spec, ("transformers", "lightning"))):
-        pytest.skip("transformers or lightning is not installed")
-    environ = {"GOSSIP_HVD_NODE_SIZE": "1", **with_packages("transformers")}
-    environ["GOSSIP_TESTS_HIDDEN"] += " tensorflow"
-    program = PROGRAMS / "default_trainers.py"
-    done = launch(
-        program, 2, f"{tmp_path}", launcher="torchrun", limit=120, environ=environ, cold=True
-    )
-    assert done.code == 0, done.text
-    assert done.out.count("all passed") == 2
+    assert_passes_with_both_trainers(PROGRAMS / "default_trainers.py", "torchrun", tmp_path)
 
 
 LOSING = """

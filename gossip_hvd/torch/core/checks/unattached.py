@@ -14,13 +14,11 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.registry import running
+from gossip_hvd.job.run_seed import STARTUP
 from gossip_hvd.settings import PREFIX
 
 ALLOWED = 2
 """Steps before the warning; a script may step once to make its optimizer's state."""
-
-STARTUP = "_gossip_hvd_startup"
-"""The module ``supervisor/startup.py`` in a program under ``run``, which has a hook of its own."""
 
 is_searching: ContextVar[bool] = ContextVar("is_searching", default=False)
 """Whether steps belong to a search that will be undone, so that they need not be attached."""
