@@ -22,7 +22,7 @@ from benchmarks.race.contenders import Contender
 from benchmarks.race.launch import Bench, launch
 from benchmarks.testbed import Sites, Testbed
 
-PAUSE = 0.05
+PAUSE = 0.02
 """Seconds between two looks at the files of the ranks that wait."""
 
 FIRST_NETWORK = 20

@@ -10,8 +10,9 @@ from typing import Any
 from gossip_hvd.analysis.costs.cards import offloading_seconds
 from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD
 from gossip_hvd.analysis.costs.speeds import PAYLOAD
-from gossip_hvd.analysis.costs.verdict import DEFAULT_OF_RUN, FACTORS, Situation
+from gossip_hvd.analysis.costs.verdict import FACTORS, Situation
 from gossip_hvd.commands.tables import console
+from gossip_hvd.methods import Sparse
 from gossip_hvd.quantities import amount, counted, figure, in_words
 from gossip_hvd.tuning.choices import NODE_LOSS, Choice
 from gossip_hvd.tuning.rule import TOLERANCE
@@ -68,9 +69,8 @@ class Verdict:
             words.append(f"--machines {self._machines}")
         if best.same_batch:
             words.append("--same-batch")
-        return " ".join(
-            [*words, *flags_of(best.row, same_batch=best.same_batch), "-- YOUR COMMAND"]
-        )
+        flags = [] if self.situation.is_default(best) else flags_of(best.row)
+        return " ".join([*words, *flags, "-- YOUR COMMAND"])
 
     def plain(self) -> dict[str, Any]:
         """Return values for JSON."""
@@ -189,7 +189,7 @@ class Verdict:
         )
         if exact.row is best.row or not exact.pays:
             return text
-        flags = flags_of(exact.row, same_batch=exact.same_batch)
+        flags = flags_of(exact.row)
         option = " ".join(flags) if self.command else exact.row.text
         if exact.speedup * TOLERANCE >= best.speedup:
             return f"{text} On this link, exact gradients ({option}) are as fast."
@@ -239,10 +239,10 @@ class Verdict:
         return f"{device}{defaults} Starting, evaluating and saving are not counted."
 
 
-def flags_of(row: Choice, *, same_batch: bool) -> list[str]:
+def flags_of(row: Choice) -> list[str]:
     """Return the options of ``run`` that select a row of the table of choices."""
-    if row.name == DEFAULT_OF_RUN:
-        return [] if same_batch else [f"--recipe {DEFAULT_OF_RUN}"]
+    if row.name == Sparse.name:  # Its ratio follows the link.
+        return [f"--recipe {Sparse.name}"]
     arguments = dict(row.arguments)
     if "recipe" not in arguments:
         arguments = {"method": row.method.name} | arguments

@@ -106,7 +106,7 @@ def _add_arguments_of_training(add: Callable[..., object]) -> None:
         "--recipe",
         choices=RECIPE_NAMES,
         help="A recipe chooses what the machines exchange. By default they average gradients, in "
-        "fewer bits if that pays. sparse sends least, and is the default of --same-batch.",
+        "fewer bits if that pays. sparse sends least; --same-batch takes it on very slow links.",
     )
     add("--method", help="This method replaces the recipe; allreduce exchanges exact gradients.")
     add(
@@ -257,7 +257,7 @@ def _options(given: argparse.Namespace) -> dict[str, Any]:
     options = _typed_options(given)
     options |= recipe_from_environment(options.get("method"), options)
     is_named = options.keys() & {"recipe", "method", "wire_dtype"} or is_set("METHOD")
-    if options.keys() & {"same_batch", *Sparse().options()} and not is_named:
+    if options.keys() & Sparse().options().keys() and not is_named:
         options = {"recipe": "sparse"} | options
     options = following_the_link(options)
     others = {name: v for name, v in options.items() if name not in (*OF_ATTACH, "method")}

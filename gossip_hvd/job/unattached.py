@@ -23,7 +23,7 @@ FOR_PYTORCH = f"""\
     sampler = ddp.DistributedSampler(data){{drop_last}}
     loader = DataLoader(data, {{batches}})
     # Before the training loop:
-    gossip = ddp.attach(model, optimizer, recipe="sparse")
+    gossip = ddp.attach(model, optimizer)
     # At the start of each epoch:
     sampler.set_epoch(epoch)
 {MERGE}"""
@@ -35,7 +35,7 @@ FOR_FABRIC = f"""\
     loader = DataLoader(data, {{batches}})
     loader = fabric.setup_dataloaders(loader, use_distributed_sampler=False)
     # Before the training loop, after setup:
-    gossip = ddp.attach(model, optimizer.optimizer, recipe="sparse")
+    gossip = ddp.attach(model, optimizer.optimizer)
     # At the start of each epoch:
     sampler.set_epoch(epoch)
 {MERGE}"""
@@ -45,7 +45,7 @@ FOR_ACCELERATE = f"""\
     # In place of the training loader, after Accelerator() and before prepare:
     loader = DataLoader(data, batch_size, sampler=MachineSampler(data))
     # Before the training loop, after prepare:
-    gossip = attach(accelerator, model, optimizer, recipe="sparse")
+    gossip = attach(accelerator, model, optimizer)
 {MERGE}"""
 
 FOR_ACCELERATE_WITH_SAME_BATCH = f"""\
@@ -54,7 +54,7 @@ FOR_ACCELERATE_WITH_SAME_BATCH = f"""\
     loader = DataLoader(data, batch_size, shuffle=True)
     loader = prepare_divided(accelerator, loader)
     # Before the training loop, after prepare:
-    gossip = attach(accelerator, model, optimizer, recipe="sparse")
+    gossip = attach(accelerator, model, optimizer)
 {MERGE}"""
 
 OWN_BATCHES = "batch_size, sampler=sampler"

@@ -5,8 +5,9 @@ Settings are of three kinds:
 - Those that decide where machines wait for each other, such as the number of steps, are the *plan*
   of ``TrainingLoop.begin``. A difference in it is an error.
 - Those that describe a machine, such as its paths and its GPUs, are neither sent nor compared.
-- All others are compared here, also those that this file has never heard of. A difference is a
-  warning, since the job can train with it, and a seed for each machine may be intended.
+- All others are compared here, also those that this file has never heard of. A seed for each
+  machine may be intended, so a difference is a warning. But machines that average their gradients
+  must make the same update of them, so there a difference in the optimizer's settings is an error.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from typing import Any
 
 import numpy as np
 
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.agreement import digest
 
 OF_THE_MACHINE = {
@@ -49,7 +51,15 @@ OF_THE_MACHINE = {
 }
 """Patterns for the names of the settings in which machines may differ."""
 
+OF_THE_UPDATE = re.compile(
+    r"^(learning_rate|lr_scheduler|warmup_|weight_decay|adam_|optim|max_grad_norm|gradient_clip_"
+    r"|the optimizers|the schedulers)"
+)
+"""Finds the names of the settings that turn a gradient into an update."""
+
 PATH_PREFIXES = ("/", "~", "./", "../")
+
+KEEP_OWN = "Each machine keeps its own. If that is not intended, stop the job and make them equal."
 
 LONGEST_VALUE = 80
 """Characters; a longer value ends in its hash."""
@@ -79,12 +89,23 @@ def comparable(settings: Any, prefix: str = "") -> dict[str, str]:
     return found
 
 
-def describe_differences(settings: Mapping[str, Mapping[str, str]]) -> str:
-    """Return the warning about the settings that differ; empty if none does.
+def require_same_update(settings: Mapping[str, Mapping[str, str]]) -> None:
+    """Raise ConfigError if the machines would make different updates of the same gradient."""
+    of_update = {
+        machine: {name: value for name, value in own.items() if OF_THE_UPDATE.match(name)}
+        for machine, own in settings.items()
+    }
+    if text := describe_differences(of_update, "They train one model, so make these equal."):
+        raise ConfigError(text)
+
+
+def describe_differences(settings: Mapping[str, Mapping[str, str]], advice: str = KEEP_OWN) -> str:
+    """Return the text about the settings that differ; empty if none does.
 
     Args:
         settings: by the name of each machine, the result of ``comparable``. A setting that a
             machine lacks, for example with another version of a library, is no difference.
+        advice: the end of the text.
     """
     lines = []
     for name in dict.fromkeys(name for of_machine in settings.values() for name in of_machine):
@@ -99,10 +120,7 @@ def describe_differences(settings: Mapping[str, Mapping[str, str]]) -> str:
         return ""
     if len(lines) > MOST_NAMED:
         lines[MOST_NAMED:] = [f"  and {len(lines) - MOST_NAMED} more\n"]
-    return (
-        f"the machines train with different settings:\n{''.join(lines)}"
-        "Each machine keeps its own. If that is not intended, stop the job and make them equal."
-    )
+    return f"the machines train with different settings:\n{''.join(lines)}{advice}"
 
 
 def _flattened(name: str, value: Any) -> dict[str, str]:

@@ -36,7 +36,7 @@ from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.job import session, stopping
 from gossip_hvd.job.agreement import Gatherer, gather_if_different, gather_values
 from gossip_hvd.job.recovery import Commits, ProgramState
-from gossip_hvd.loop.trainer_settings import describe_differences
+from gossip_hvd.loop.trainer_settings import describe_differences, require_same_update
 from gossip_hvd.rendezvous.run_folder import LEFT, mark_run
 from gossip_hvd.settings import given, setting
 
@@ -355,5 +355,7 @@ def _require_same_plan(
 
 
 def _name_differences(settings: Mapping[str, Mapping[str, str]]) -> None:
+    if any(adapter.model.may_all_reduce for adapter in running()):
+        require_same_update(settings)
     if text := describe_differences(settings):
         messages.warn("different plans", text, where="machine")

@@ -11,11 +11,10 @@ LINES = """\
     # At the start; Keras needs Horovod with MPI:
     hvd.init()
     # Before compile:
-    optimizer = hvd.DistributedOptimizer(optimizer, recipe="sparse")
-    # Before fit, which gets this tf.data.Dataset and these callbacks:
+    optimizer = hvd.DistributedOptimizer(optimizer)
+    # Before fit, which gets this tf.data.Dataset and this callback:
     data = data.shard(hvd.size(), hvd.rank())
-    callbacks.append(hvd.callbacks.BroadcastGlobalVariablesCallback(0))
-    callbacks.append(hvd.callbacks.GossipCallback())"""
+    callbacks.append(hvd.callbacks.BroadcastGlobalVariablesCallback(0))"""
 
 
 def stop() -> NoReturn:

@@ -59,7 +59,7 @@ def test_two_machines_shows_what_plan_prints_first(plan):
         (f"{HOME} --machines 4", f"{RUN} --machines 4 --same-batch -- YOUR COMMAND"),
         (
             f"{HOME} --compute-ms 50 --model-mb 5 --round-trip 1ms",
-            f"{RUN} --same-batch -- YOUR COMMAND",
+            f"{RUN} --same-batch --recipe sparse -- YOUR COMMAND",
         ),
         (f"{HOME} --speeds 1,0.9 --batch-size 1", f"{RUN} --recipe sparse -- YOUR COMMAND"),
         (
@@ -82,21 +82,25 @@ def test_the_command_has_the_defaults_of_run_unless_they_do_not_fit(words, comma
 def test_run_makes_the_predicted_method_of_the_flags(row):
     parser = argparse.ArgumentParser()
     run.add_arguments(parser)
-    options = run._options(
-        parser.parse_args(shlex.split(" ".join(flags_of(row, same_batch=False))))
-    )
+    options = run._options(parser.parse_args(shlex.split(" ".join(flags_of(row)))))
     assert options.pop("segments", None) == row.segments
     method, chosen = choose(options.pop("method", None), options, lambda _: "")[:2]
     expected = Sparse(compression_ratio="auto") if row.name == "sparse" else row.method
     assert (method_of(method), chosen.wire_dtype) == (expected, row.wire_dtype)
 
 
-@pytest.mark.parametrize(("link", "ratio"), [("1gbit", 50), ("40mbit", 250), ("8mbit", 1000)])
+@pytest.mark.parametrize(("link", "ratio"), [("400mbit", 50), ("40mbit", 250), ("8mbit", 1000)])
 def test_the_ratio_follows_the_link_as_under_run(link, ratio, plan):
     """500 MB at a ratio of 250 are 2 MB, which take 0.43 s of a step of 1 s at 40 Mbit/s."""
     text = flowing(plan(f"{HOME} --bandwidth {link}"))
     assert "--same-batch -- YOUR COMMAND" in text
     assert f"at a compression ratio of {ratio}." in text
+
+
+def test_a_faster_link_gets_an_all_reduce_as_under_run(plan):
+    text = flowing(plan(f"{HOME} --bandwidth 10gbit"))
+    assert "--same-batch -- YOUR COMMAND" in text
+    assert "sparse" not in text
 
 
 def test_a_hidden_link_divides_the_step(plan):
@@ -125,6 +129,7 @@ def test_what_was_assumed_is_said(plan):
     assert "Training on 1 GPU in each machine" in text
     assert "not given --machines (4), --bandwidth (10gbit), --round-trip (0.1ms)" in text
     assert "host memory" in text
+    text = flowing(plan("--model-mb 50 --compute-ms 1000 --segments 1 --bandwidth 100mbit"))
     assert "GPU memory" in text
     assert "On a full GPU, copies add about 21.7 ms" in text  # 5.2 × 50 MB at 12 GB/s
     text = flowing(plan(f"{HOME} --device CPU"))

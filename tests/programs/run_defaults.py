@@ -14,6 +14,8 @@ from torch.utils.data import DataLoader, IterableDataset, random_split
 
 TRAINER, *WORDS = sys.argv[1:]
 ROWS, HELD_OUT, BATCH = 200, 40, 4
+IS_OTHER = Path.cwd().name == "b" and "own" in WORDS
+RATE = 0.2 if IS_OTHER and "rate" in WORDS else 0.1
 
 
 def note(name, *values):
@@ -27,15 +29,15 @@ def row(number):
 
 class Stream(IterableDataset):
     def __iter__(self):
-        first = ROWS * (Path.cwd().name == "b" and "own" in WORDS)
-        return map(row, range(first, first + ROWS // 5))
+        first, times = ROWS * IS_OTHER, 2 if IS_OTHER and "longer" in WORDS else 1
+        return map(row, range(first, first + times * ROWS // 5))
 
 
 def loss_of(layer, x, y):
     if layer.training:
         note("trained", *x.flatten().int().tolist())
         print(f"pass {len(Path('trained').read_text().splitlines())} ", flush=True)
-        time.sleep(0.1 * ("slowly" in WORDS))
+        time.sleep(0.1 * ("slowly" in WORDS) * (5 if "wide" in WORDS else 1))
     return mse_loss(layer(x / ROWS), y + 1, reduction="sum" if "summed" in WORDS else "mean")
 
 
@@ -56,7 +58,7 @@ def with_transformers(layer, data):
         max_steps=ROWS // 5 // BATCH if "stream" in WORDS else -1,
         per_device_train_batch_size=BATCH * (2 if "larger" in WORDS else 1),
         optim="sgd",
-        learning_rate=0.1,
+        learning_rate=RATE,
         report_to="none",
         disable_tqdm=True,
     )
@@ -75,7 +77,7 @@ def with_lightning(layer, data):
             return loss_of(layer, **batch)
 
         def configure_optimizers(self):
-            return torch.optim.SGD(self.parameters(), 0.1)
+            return torch.optim.SGD(self.parameters(), RATE)
 
     folder = os.environ.get("OUTPUT", "out")
     trainer = pl.Trainer(
@@ -89,6 +91,9 @@ if "seeded" in WORDS:
 train, held_out = random_split([*map(row, range(ROWS))], [ROWS - HELD_OUT, HELD_OUT])
 note("held out", *sorted(held_out.indices))
 linear = torch.nn.Linear(1, 1)
+if "wide" in WORDS:
+    linear.table = torch.nn.Parameter(torch.zeros(200_000))
+    linear.register_forward_hook(lambda layer, _, output: output + layer.table.mean())
 fit = with_transformers if TRAINER == "transformers" else with_lightning
 fit(linear, Stream() if "stream" in WORDS else train)
 note("weights", linear.weight.item(), linear.bias.item())

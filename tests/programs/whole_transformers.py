@@ -96,7 +96,7 @@ class OwnAverage(TrainerCallback):
 
 
 def mistyped(machine):
-    own = {"seed": 7, "max_grad_norm": 0.1, "logging_steps": 3, "dataloader_pin_memory": False}
+    own = {"seed": 7, "data_seed": 1, "logging_steps": 3, "dataloader_pin_memory": False}
     average = OwnAverage()
     average.shift = 1 + machine
     model = Net()
@@ -114,7 +114,7 @@ def case_other_settings_and_other_final_weights_are_named_on_both_machines():
     for end in ends:
         named = end.text.partition("different settings:\n")[2].partition("Each machine")[0]
         assert {line.split(":")[0].strip() for line in named.splitlines()} == {
-            "max_grad_norm",
+            "data_seed",
             "seed",
         }, text
         assert "seed: 42 on machine 0" in named, text

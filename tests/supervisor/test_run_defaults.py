@@ -91,6 +91,14 @@ def test_streams_of_their_own_are_read_whole(job):
     assert {*job.numbers("trained")} == {*range(40), *range(ROWS, ROWS + 40)}
 
 
+def test_an_epoch_of_lightning_reads_all_of_a_longer_stream(job):
+    if job.trainer != "lightning":
+        pytest.skip("Hugging Face's trainers count the steps of a stream, not its epochs")
+    for one in job.start("stream own longer"):
+        one.ends()
+    assert {*job.numbers("trained")} == {*range(40), *range(ROWS, ROWS + 80)}
+
+
 def test_machines_with_one_output_folder_are_refused(job):
     assert "save into the same folder" in job.refusal(OUTPUT=f"{job.folder / 'shared'}")
 
@@ -99,12 +107,25 @@ def test_the_rows_of_a_summed_loss_are_not_divided(job):
     assert "off by 50%" in job.refusal("summed", "--same-batch")
 
 
-@pytest.mark.release
 def test_the_rows_of_a_mean_are_divided_and_give_the_plain_weights(job):
     job.machines.start("c", *job.program("seeded"), environ=job.environ, MEET="").ends()
-    for one in job.start("seeded", "--same-batch --method allreduce"):
-        one.ends()
+    for one in job.start("seeded", "--same-batch"):
+        assert "sparse" not in one.ends().text
     assert job.numbers("weights", "a") == pytest.approx(job.numbers("weights", "c"), abs=1e-5)
+
+
+def test_only_a_link_too_slow_for_4_bits_gets_the_sparse_recipe_also_on_a_returning_machine(job):
+    job.environ["GOSSIP_HVD_EMULATE_LINK"] = "4mbit"
+    a, b = job.start("seeded slowly wide", "--same-batch")
+    b.wait_for("pass 3 ")
+    b.kill()
+    for one in (a, *job.start("seeded slowly wide", "--same-batch", names="b")):
+        assert "the job takes the sparse recipe" in one.ends().text
+    assert job.numbers("weights", "a") == job.numbers("weights", "b")
+
+
+def test_machines_with_different_learning_rates_are_refused(job):
+    assert "They train one model, so make these equal" in job.refusal("own rate")
 
 
 @pytest.mark.release
@@ -113,7 +134,6 @@ def test_a_rerun_with_a_larger_batch_is_refused(job):
     assert "rows in a step was 4, and now it is 8" in job.refusal("larger seeded")
 
 
-@pytest.mark.release
 def test_one_stream_is_divided_or_refused(job):
     if job.trainer == "lightning":
         assert "streams begin with the same rows" in job.refusal("stream")

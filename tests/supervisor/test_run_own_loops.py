@@ -29,7 +29,7 @@ def test_a_loop_that_does_not_attach_is_stopped_at_its_first_step_and_not_restar
         a = machines.run("a", "--restart", "1", "--", *torchrun(1), LOOP).ends(well=False)
     assert a.process.returncode == 2
     assert a.text.count("stopped before the first step of SGD") == 1
-    assert 'gossip = ddp.attach(model, optimizer, recipe="sparse")' in a.text
+    assert "gossip = ddp.attach(model, optimizer)" in a.text
     assert "has stepped" not in a.text
 
 

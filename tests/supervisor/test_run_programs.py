@@ -29,6 +29,6 @@ def test_two_hosts_divide_the_rows_survive_a_kill_and_reach_the_loss_of_ddp(
     print(found._replace(output=""))
     assert not found.faults, found
     assert found.rows[0] == BATCH * STEPS
-    assert "run adds the sparse recipe" in found.output
+    assert "run adds the mean of the machines' gradients" in found.output
     assert f"A step has {2 * BATCH} samples" in found.output
     assert not [*tmp_path.rglob(MARKER)], "the training is finished"

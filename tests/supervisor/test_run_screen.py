@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 LEAN = warm.FOR_TRANSFORMERS | {"PYTHONPATH": f"{ROOT}{os.pathsep}{HELPERS / 'lean'}"}
 
-SCREEN = "--", sys.executable, PROGRAMS / "run_screen.py"
+SCREEN = "--recipe", "sparse", "--", sys.executable, PROGRAMS / "run_screen.py"
 
 LOOP = PROGRAMS / "run_loop.py"
 

@@ -1,4 +1,4 @@
-"""One rank of ``benchmarks.calls``: times all rows of one interface in each turn."""
+"""One rank of ``benchmarks.calls``: times one row of an interface in each turn."""
 
 from __future__ import annotations
 
@@ -86,9 +86,9 @@ for one in STARTS[given.interface]():
         for _ in range(one.warm_up):
             one.call()
 results: dict[str, list[float]] = {one.name: [] for one in timed}
-for _ in range(given.steps):
-    await_turn(given.turns, RANK)
-    for one in timed:
+for one in timed:
+    for _ in range(given.steps):
+        await_turn(given.turns, RANK)
         results[one.name].append(seconds_of(one))
 (given.out / f"{RANK}.json").write_text(json.dumps(results))
 if given.interface == "ddp" and OPTIONS:

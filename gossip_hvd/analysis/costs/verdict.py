@@ -2,9 +2,8 @@
 
 A job can mean two things. With the *same batch*, the machines divide the rows of one machine's
 step, so a step computes for a shorter time. Otherwise each machine keeps its batch, and the job
-needs fewer steps (``one_machine.py``). ``run`` offers both, the first by default with the sparse
-recipe at a ratio that follows the link. These two are proposed unless something else is clearly
-faster.
+needs fewer steps (``one_machine.py``). ``run`` offers both. The first is proposed, with the
+exchange that ``run`` takes by itself, if that pays.
 """
 
 from __future__ import annotations
@@ -23,15 +22,14 @@ from gossip_hvd.analysis.costs.speeds import Speeds
 from gossip_hvd.analysis.costs.unequal_machines import UnequalMachines
 from gossip_hvd.methods.sparse import RATIOS, USUAL, WORTH_OF_BYTES, Sparse, SparseState
 from gossip_hvd.tuning.choices import FEW, Choice, suitable
+from gossip_hvd.tuning.config import ALL_REDUCES, ruled_out_by_default
+from gossip_hvd.tuning.last_resort import QUANTIZED_BYTES, needs_sparse_recipe
 from gossip_hvd.tuning.ratio_policy import LinkProbe
 from gossip_hvd.tuning.rule import TOLERANCE
 from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 PAYS = 1.1
 """From this speedup on, several machines are advised; the prediction is no more exact."""
-
-DEFAULT_OF_RUN = "sparse"
-"""The row of the table of choices that ``run`` takes if it is given no option."""
 
 FACTORS = (2, 4, 10, 30, 100)
 """By these a link is made faster, or a step longer, to find out what would pay."""
@@ -125,11 +123,20 @@ class Situation:
         """The first proposal, in the order of preference, that is about as fast as the fastest."""
         if not self.suits_run:
             return self.for_script
-        ordered = sorted(
-            self.proposals, key=lambda one: (not one.same_batch, one.row.name != DEFAULT_OF_RUN)
+        ordered = [one for one in self.proposals if self.is_default(one) and one.pays] or sorted(
+            self.proposals, key=lambda one: (not one.same_batch, one.row.name != Sparse.name)
         )
         fastest = max(one.speedup for one in ordered)
         return next(one for one in ordered if one.speedup * TOLERANCE >= fastest)
+
+    def is_default(self, proposal: Proposal) -> bool:
+        """Return whether ``run --same-batch`` may take this exchange without a further option."""
+        job, name = self.flat, proposal.row.name
+        nbytes = QUANTIZED_BYTES * job.layout.nbytes / job.itemsize
+        transfer = 2 * (job.nodes - 1) / job.nodes * nbytes / self.speeds.bandwidth
+        if needs_sparse_recipe(transfer, job.compute / job.nodes, job.nodes):
+            return proposal.same_batch and name == Sparse.name
+        return proposal.same_batch and name in ALL_REDUCES.keys() - ruled_out_by_default(job.nodes)
 
     def one_machine(self, row: Choice, step: Prediction) -> OneMachine:
         """Compare one machine with a run of this row in which each machine keeps its batch."""
@@ -166,7 +173,7 @@ class Situation:
     def _under_run(self, advice: Advice, job: Job) -> Iterator[tuple[Choice, Prediction]]:
         """Yield the rows of an advice, the sparse recipe's with the ratio that ``run`` takes."""
         for row, step in advice.rows:
-            if row.name != DEFAULT_OF_RUN:
+            if row.name != Sparse.name:
                 yield row, step
                 continue
             ratio = _followed_ratio(job, self.speeds)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any
 
@@ -10,6 +10,7 @@ from gossip_hvd.adapter.gossip_permit import for_merging_loop
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
+from gossip_hvd.torch.trainers.last_resort import WholeStep, with_last_resort
 
 
 class MergingLoop:
@@ -19,7 +20,12 @@ class MergingLoop:
         self._models: list[Model] = []
 
     def attach(
-        self, model: Any, optimizers: Iterable[Any], options: Mapping[str, Any], reader: str
+        self,
+        model: Any,
+        optimizers: Sequence[Any],
+        options: Mapping[str, Any],
+        reader: str,
+        whole_step: Callable[[], WholeStep],
     ) -> None:
         """Attach the optimizers that are not yet; all ranks must call.
 
@@ -28,7 +34,10 @@ class MergingLoop:
             optimizers: the trainer's.
             options: those of ``ddp.attach``; with ``same_batch`` the job is one machine's training.
             reader: the result of ``first_reader`` for the trainer's callbacks.
+            whole_step: is called only with ``same_batch``, on a slow link.
         """
+        if new := [optimizer for optimizer in optimizers if not is_distributed(optimizer)]:
+            options = with_last_resort(options, new, whole_step)
         for optimizer in optimizers:
             if not is_distributed(optimizer):
                 with nullcontext() if options["same_batch"] else for_merging_loop():

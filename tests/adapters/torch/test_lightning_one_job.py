@@ -205,7 +205,6 @@ def test_data_of_their_own_stays_whole_and_needs_a_number_of_steps(tmp_path):
         assert "differ in the number of steps of an epoch: their ranks have [10, 14]" in one.text
     first, _ = run(tmp_path, {"steps": 12}, a, b)
     assert sorted(rows_of(first, range(10))) == ALL_ROWS[:40]
-    assert "every epoch ends after 10" in first.text
 
 
 @pytest.mark.release
@@ -223,12 +222,12 @@ def test_several_loaders_are_divided_too(tmp_path):
 
 
 @pytest.mark.release
-def test_the_stream_that_runs_out_first_ends_the_epoch_for_all(tmp_path):
+def test_the_stream_that_runs_out_last_ends_the_epoch_for_all(tmp_path):
     common = {"data": "stream", "trainer": BY_EPOCHS, "pause": 0.02}
     a, b = run(tmp_path, common, {"rows": [0, 16]}, {"rows": [16, 96]})
-    assert 8 <= len(steps_of(a)) < 40
+    assert 40 <= len(steps_of(a)) <= 42
     assert set(rows_of(a, range(4))) == set(range(16))
-    assert "another machine's stream has run out" in b.text
+    assert set(rows_of(b, range(20))) == set(range(16, 96))
 
 
 @pytest.mark.release

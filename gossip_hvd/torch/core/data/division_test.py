@@ -67,7 +67,7 @@ def _sample_of_gradient(loss: Loss, rows: Any, batch: Any, weight: float) -> tor
     """Return some values of the gradient, or the loss if only ``backward`` can give a gradient."""
     trained = [p for p in loss.model.parameters() if p.requires_grad]
     is_sharded = any(map(is_dtensor, trained))
-    with _in_evaluation_and_unchanged(loss.model), seeded(), torch.set_grad_enabled(not is_sharded):
+    with in_evaluation_and_unchanged(loss.model), seeded(), torch.set_grad_enabled(not is_sharded):
         value = loss.of_batch(rows, batch, weight)
         if value is None:
             return None
@@ -86,7 +86,7 @@ def _some_values(gradient: torch.Tensor | None, parameter: torch.Tensor) -> torc
 
 
 @contextmanager
-def _in_evaluation_and_unchanged(model: torch.nn.Module) -> Iterator[None]:
+def in_evaluation_and_unchanged(model: torch.nn.Module) -> Iterator[None]:
     """Within it only batch norm trains, and modules have copies of their attributes and buffers."""
     before = {module: dict(vars(module)) for module in model.modules()}
     try:

@@ -38,6 +38,9 @@ SECONDS, ENOUGH_ROWS, SECONDS_IF_SLOW = 3.0, 64, 10.0
 MOST_HASHED, ROWS_OF_STREAM = 2**17, 8
 """The most rows by which a data set is recognized in a later start, and those of a stream."""
 
+MOST_LABELS = 2**26
+"""A longer array of integers, such as the tokens of a corpus, is recognized by those rows alone."""
+
 HASH = "the hash of"
 """The names of these hashes begin so."""
 
@@ -133,15 +136,36 @@ def hash_data(readings: Sequence[Reading]) -> dict[str, object]:
     for number, reading in enumerate(readings if setting("CHECKS") == "on" else ()):
         name = f"data set {number}" if number else "the training data"
         if isinstance(reading.dataset, IterableDataset):
+            if (first := hash_stream(reading)) is not None:
+                found[f"{HASH} the first rows of {name}"] = f"{first:08x}"
             continue
         try:
+            labels = _hash_labels(reading.dataset)
             hashes = reading.apply(partial(_hash_rows, SECONDS / len(readings)))
         except Exception as error:
             messages.debug(f"{name} cannot be recognized in a later start: {error!r}")
             continue
+        found[f"{HASH} the labels of {name}"] = f"{labels:08x}"
         found[f"the length of {name}"] = len(reading.dataset)
         found |= {f"{HASH} {rows} rows of {name}": f"{one:08x}" for rows, one in hashes}
     return found
+
+
+def _hash_labels(dataset: Any) -> int:
+    """Return a hash of the whole arrays of integers that a data set holds, in any order.
+
+    A correction of a few labels would escape a sample of the rows.
+    """
+    arrays: list[Any] = []
+    for part in _parts_of(dataset, in_functions=False):
+        if f"{type(part).__module__}.{type(part).__name__}" == "pyarrow.lib.Table":
+            arrays += [column for column in part.columns if f"{column.type}".startswith("int")]
+        elif isinstance(part, np.ndarray) or (isinstance(part, torch.Tensor) and part.is_cpu):
+            arrays += [part] if "int" in f"{part.dtype}" and part.ndim == 1 else []
+        elif isinstance(part, list) and all(type(one) is int for one in part):
+            arrays.append(part)
+    labels = (np.asarray(one) for one in arrays if len(dataset) <= len(one) <= MOST_LABELS)
+    return _hash(sorted({_hash_array(one, 0) for one in labels}))
 
 
 def _hash_rows(seconds: float, dataset: Any) -> list[tuple[int, int]]:
@@ -171,6 +195,31 @@ def hash_stream(reading: Reading) -> int | None:
     except Exception as error:
         messages.debug(f"the stream cannot be compared with other machines': {error!r}")
         return None
+
+
+def some_rows(reading: Reading, count: int) -> list[Any]:
+    """Return the first rows of a stream, or evenly spaced ones; later batches do not change.
+
+    Raises:
+        ValueError: if the data set cannot be read without changing it.
+    """
+    return list(reading.apply(partial(_read_some_rows, count)))
+
+
+def _read_some_rows(count: int, dataset: Any) -> list[Any]:
+    rows: list[Any] = []
+
+    def read() -> int:
+        with _restoring_generators(dataset) as seed_generators:
+            seed_generators()
+            if isinstance(dataset, IterableDataset):
+                rows[:] = itertools.islice(dataset, count)
+            else:
+                rows[:] = [dataset[place * len(dataset) // count] for place in range(count)]
+        return _hash(rows)
+
+    _require_repeatable(dataset, read)
+    return rows
 
 
 def _hash_first_rows(stream: Any) -> int:
@@ -275,7 +324,7 @@ def _restoring_generators(dataset: Any) -> Iterator[Callable[[], None]]:
         yield seed_generators
 
 
-def _parts_of(dataset: Any) -> Iterator[Any]:
+def _parts_of(dataset: Any, *, in_functions: bool = True) -> Iterator[Any]:
     """Yield a data set and the objects that it holds, such as transforms, the nearest first."""
     found = [dataset]
     seen = {id(dataset)}
@@ -286,7 +335,7 @@ def _parts_of(dataset: Any) -> Iterator[Any]:
         held: Any = getattr(part, "__dict__", {}).values()
         if isinstance(part, list | tuple | dict) and len(part) <= SEARCHED_ENTRIES:
             held = part.values() if isinstance(part, dict) else part
-        elif isinstance(part, FunctionType):  # Its generator is in its closure, or is a global.
+        elif isinstance(part, FunctionType) and in_functions:  # Its closure and its globals
             names = (name for name in part.__code__.co_names if name in part.__globals__)
             held = [part.__globals__[name] for name in names]
             held += [cell.cell_contents for cell in part.__closure__ or ()]

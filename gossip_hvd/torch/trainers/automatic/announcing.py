@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from gossip_hvd.adapter.registry import running
 from gossip_hvd.job import session
-from gossip_hvd.settings import given
 from gossip_hvd.terminal import screen
 from gossip_hvd.terminal.status import status_of
+from gossip_hvd.torch.trainers.last_resort import names_no_exchange
 
 
 def announce_training(trainer: str, parameters: Iterable[Any]) -> None:
@@ -20,11 +21,14 @@ def announce_training(trainer: str, parameters: Iterable[Any]) -> None:
 def announce_additions(options: Mapping[str, Any]) -> None:
     """Print the line about the method and its memory; call it when the first step has ended."""
     others = {name: value for name, value in options.items() if name != "same_batch"}
-    if "recipe" in others:
+    is_default = names_no_exchange(options)
+    if is_default and any(one.model.method.needs.shared for one in running()):
+        added = "the sparse recipe, whose compression follows the link"
+    elif "recipe" in others:
         added = f"the {others.pop('recipe')} recipe"
     elif isinstance(others.get("method"), str):
         added = f"the method {others.pop('method')}"
-    elif others.keys() <= {"on_node_loss"} and not (given("METHOD") or given("RECIPE")):
+    elif is_default:
         added = "the mean of the machines' gradients, in fewer bits if that pays"
     else:
         added = "gossip between the machines"

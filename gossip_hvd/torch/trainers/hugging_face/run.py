@@ -21,7 +21,7 @@ in their place. So the order of the callbacks does not matter.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from typing import Any, cast
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.gossip_permit import first_reader
@@ -38,6 +38,8 @@ from gossip_hvd.torch.trainers.final_model import keep_one_model
 from gossip_hvd.torch.trainers.hugging_face.data import JobData
 from gossip_hvd.torch.trainers.hugging_face.logs import TrainerLogs
 from gossip_hvd.torch.trainers.hugging_face.resuming import OtherStepError, TrainerLoopState
+from gossip_hvd.torch.trainers.hugging_face.same_batch import SameBatchData
+from gossip_hvd.torch.trainers.last_resort import WholeStep
 from gossip_hvd.torch.trainers.merging_loop import MergingLoop
 
 END_EPOCH = "end the epoch"
@@ -157,7 +159,7 @@ class TrainerRun:
         is_new = not is_distributed(optimizer)
         options = {**self._options, "same_batch": bool(self._data and self._data.is_same_batch)}
         reader = first_reader(trainer.callback_handler.callbacks, STEP_HOOKS)
-        self._merging.attach(trainer.model_wrapped, [optimizer], options, reader)
+        self._merging.attach(trainer.model_wrapped, [optimizer], options, reader, self._whole_step)
         if is_new:
             follow_accumulation(trainer.accelerator)
         follow_job_size()
@@ -187,6 +189,9 @@ class TrainerRun:
         spans_job = trainer.args.world_size > len(current.node_ranks)
         if self._loop.has_received or (self._loop.was_uneven and spans_job):
             raise OtherStepError
+
+    def _whole_step(self) -> WholeStep:
+        return cast(SameBatchData, self._data).whole_step()
 
     # Steps -------------------------------------------------------------------------------------
 

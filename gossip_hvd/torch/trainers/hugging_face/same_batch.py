@@ -34,6 +34,7 @@ from gossip_hvd.torch.trainers.hugging_face.losses import (
     counts_labels,
     loss_of,
 )
+from gossip_hvd.torch.trainers.last_resort import WholeStep
 
 CountItems = Callable[[list[Any]], Any]
 """Returns the trainer's ``num_items_in_batch`` for these batches."""
@@ -119,6 +120,14 @@ class SameBatchData(JobData):
         deferred = object.__new__(type(loader))  # Accelerate's loaders cannot be copied.
         vars(deferred).update(vars(loader), base_dataloader=defer_loading(plain))
         return deferred
+
+    def whole_step(self) -> WholeStep:
+        """Return this rank's step if its machine trained alone."""
+        trainer = self._trainer
+        loader = trainer.callback_handler.train_dataloader if self._loader is None else self._loader
+        loss, passes = loss_of(trainer, self._count_items), trainer.args.gradient_accumulation_steps
+        plain = getattr(loader, "base_dataloader", loader)
+        return WholeStep(loss, plain, _batch_size_of(loader), passes)
 
     # Epochs and steps --------------------------------------------------------------------------
 

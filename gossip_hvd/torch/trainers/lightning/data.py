@@ -85,7 +85,6 @@ class TrainingData:
         self._seed: int | None = None
         self._division: list[list[int]] | None = None
         self._marker: object = None
-        self._has_told = False
         self._has_compared = False
         patches.wrap(trainer.fit_loop._data_source, "dataloader", self._request)
         patches.wrap(trainer._data_connector, "_prepare_dataloader", self._prepare)
@@ -275,7 +274,6 @@ class TrainingData:
         ]
         if len(set(every)) > 1:
             self._shorten_epochs(every)
-        self._has_told = True
 
     def begin_training(self, before_step: Callable[[], None]) -> None:
         """Say how large a step is, once the machines have one model."""
@@ -301,15 +299,15 @@ class TrainingData:
                 "machines with the same data and settings. If their data sets differ in size, give "
                 "them max_steps instead of max_epochs."
             )
-        if not self._has_told:
-            messages.warn(
-                "shortened epochs",
-                f"the ranks have data for {every[:-1]} steps, so every epoch ends after "
-                f"{min(every)}. A machine with more data reads all of it only if it shuffles.",
-                where="rank_0",
+        loaders = fit_loop._combined_loader
+        loses_rows = every[-1] > min(every) and any(map(_has_fixed_order, loaders.flattened))
+        if any(session.current().collectives.gather_for_job("the order of an epoch", loses_rows)):
+            raise ConfigError(
+                f"the ranks have data for {every[:-1]} steps, and every epoch must end after "
+                f"{min(every)}, so the last rows of the larger data sets would never be trained "
+                "on. Give their loaders shuffle=True."
             )
         batches = min(fit_loop.max_batches, min(every) * trainer.accumulate_grad_batches)
-        loaders = fit_loop._combined_loader
         fit_loop.max_batches = batches
         loaders.limits = [min(limit, batches) for limit in loaders.limits]
         if isinstance(interval := trainer.val_check_interval, float):
@@ -492,3 +490,11 @@ def fingerprint_of_loader(loader: Any, *, reads: bool) -> Fingerprint:
     if not (sampler is None or isinstance(sampler, KNOWN_SAMPLERS)):
         found["order"] = digest([epoch_order(sampler, False, 0, 0).tobytes()])
     return cast(Fingerprint, found)
+
+
+def _has_fixed_order(loader: Any) -> bool:
+    """Return whether a loader reads its rows in the same order in every epoch."""
+    if not is_indexed(loader):
+        return True
+    sampler = _sampler_of(loader)
+    return isinstance(sampler, SequentialSampler) or not getattr(sampler, "shuffle", True)

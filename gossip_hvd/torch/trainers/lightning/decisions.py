@@ -67,6 +67,7 @@ class Decisions:
         self._unmerged_saves: list[Callable[[], None]] = []
         self._saved_step = -1
         self._next_batch: list[Any] = []
+        self._is_repeating = self._repeats_next = False
         self._stops = False
         self._is_acting = False
         self._is_validating = False
@@ -96,6 +97,7 @@ class Decisions:
             wrap(fit_loop, "on_run_start", self._without_stop)
             wrap(epoch_loop, "on_run_start", self._without_stop)
         if self._metrics is not None:
+            wrap(trainer.strategy, "backward", self._backward)
             wrap(epoch_loop, "_get_monitor_value", self._with_job_metrics)
             for monitor in checkpoints.monitors_of(trainer):
                 wrap(monitor, "on_train_epoch_end", self._with_job_metrics)
@@ -166,7 +168,11 @@ class Decisions:
         run(fetcher)
 
     def begin_batch(self) -> None:
-        """End the epoch of a stream for all ranks, once it has run out on one of them."""
+        """End the epoch of a stream for all ranks, once it has run out on all of them.
+
+        Until then, a rank without rows repeats its last batch, with a gradient of zero.
+        """
+        self._is_repeating, self._repeats_next = self._repeats_next, False
         if not (self._next_batch and session.current().own_job):
             return
         fit_loop = self._trainer.fit_loop
@@ -174,16 +180,14 @@ class Decisions:
         fetcher = fit_loop._data_fetcher
         decided = self._loop.decide([END_EPOCH] if progress.is_last_batch else [])
         self._loop.wish(decided - {END_EPOCH})  # That is for the end of the step.
-        if END_EPOCH in decided and not progress.is_last_batch:
-            self._warn_once(
-                "another machine's stream has run out, so the epoch ends before this rank has read "
-                "all of its own. Give the ranks streams of equal length."
-            )
-        # Others may be a step ahead. Until they have heard, this rank repeats its last batch.
-        if END_EPOCH in decided or progress.is_last_batch:
-            fetcher.done = END_EPOCH in decided
-            progress.is_last_batch = fetcher.done
-            fetcher.batches = [] if fetcher.done else self._next_batch
+        ends = END_EPOCH in decided and all(self._loop.gather(progress.is_last_batch))
+        if progress.is_last_batch:
+            fetcher.done = progress.is_last_batch = ends
+            fetcher.batches = [] if ends else self._next_batch
+            self._repeats_next = not ends
+
+    def _backward(self, backward: Callable[..., Any], loss: Any, *more: Any, **how: Any) -> Any:
+        return backward(0 * loss if self._is_repeating else loss, *more, **how)
 
     def end_batch(self) -> None:
         """Open the place after a batch, before the other callbacks run."""

@@ -26,7 +26,7 @@ from gossip_hvd.torch.trainers.lightning.decisions import Decisions
 from gossip_hvd.torch.trainers.lightning.patches import Patches, class_names
 from gossip_hvd.torch.trainers.lightning.replicas import Replicas
 from gossip_hvd.torch.trainers.lightning.resuming import Resuming
-from gossip_hvd.torch.trainers.lightning.same_batch import SameBatchData
+from gossip_hvd.torch.trainers.lightning.same_batch import SameBatchData, whole_step_of
 
 REFUSED = {"DeepSpeedStrategy": "DeepSpeed", "FSDPStrategy": "FSDP 1 (FSDPStrategy)"}
 
@@ -150,7 +150,8 @@ class Fit:
         options = {**self._options, "same_batch": isinstance(self._data, SameBatchData)}
         reader = first_reader([*trainer.callbacks, trainer.lightning_module], STEP_HOOKS, READERS)
         unmerged = "" if self._callback.merges else "the script"
-        self.replicas.loop.attach(model, trainer.optimizers, options, reader or unmerged)
+        step = partial(whole_step_of, trainer)
+        self.replicas.loop.attach(model, trainer.optimizers, options, reader or unmerged, step)
         self._optimizers = list(trainer.optimizers)
 
     def _run(self, run: Callable[[], Any]) -> Any:

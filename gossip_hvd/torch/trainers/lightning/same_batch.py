@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
-from torch.utils.data import DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler
 
 from gossip_hvd import messages
 from gossip_hvd.batches.step_division import NAME, StepShape, require_one_data_set
@@ -28,6 +28,7 @@ from gossip_hvd.torch.core.data.random_state import RandomState, generators_of
 from gossip_hvd.torch.core.data.same_batch import SameBatch
 from gossip_hvd.torch.core.data.step_reader import Source
 from gossip_hvd.torch.core.data.step_weights import OwnPass, Step
+from gossip_hvd.torch.trainers.last_resort import WholeStep
 from gossip_hvd.torch.trainers.lightning.data import (
     WHAT_IS_GATHERED,
     batch_size_of,
@@ -341,6 +342,15 @@ class SameBatchData:
 
     def begin_at(self, index: int, loader_states: list[Any]) -> None:
         """Do nothing: an epoch skips the batches that the trainer has counted."""
+
+
+def whole_step_of(trainer: Any) -> WholeStep:
+    """Return this rank's step if its machine trained alone; it lets Lightning make its loaders."""
+    trainer.fit_loop.setup_data()
+    combined = trainer.fit_loop._combined_loader
+    loader = None if combined is None else combined.iterables
+    rows = batch_size_of(loader) if isinstance(loader, DataLoader) else None
+    return WholeStep(_loss_of(trainer), loader, rows, trainer.accumulate_grad_batches)
 
 
 def _loss_of(trainer: Any) -> Loss | None:
