@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 from typing import get_type_hints
 
-from benchmarks.papers import fine_tuning, late_machines, methods, slow_link, summary
+from benchmarks.papers import fine_tuning, late_machines, merging_loops, methods, slow_link, summary
 from benchmarks.papers.cases import SAVED, Case, read_runs
 from benchmarks.papers.entrants import ENTRANTS
 from benchmarks.papers.launch import launch, measure, prepare_runs
@@ -27,6 +27,7 @@ from tools.tables import Tables, outdated
 PARTS = {
     "slow_link": slow_link,
     "fine_tuning": fine_tuning,
+    "merging_loops": merging_loops,
     "late_machines": late_machines,
     "methods": methods,
 }

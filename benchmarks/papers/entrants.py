@@ -28,6 +28,7 @@ BERT_BATCH, BERT_RATE, BERT_DECAY = 4, 2e-4, 0.01
 
 HOROVOD, OURS, DDP = "horovod.torch", "gossip_hvd.torch", "torch.distributed"
 HOROVOD_KERAS, OURS_KERAS = "horovod.tensorflow", "gossip_hvd.keras"
+OURS_LIGHTNING = "gossip_hvd.torch.lightning"
 
 
 @dataclass(frozen=True)
@@ -50,7 +51,7 @@ class Entrant:
     @property
     def gossips(self) -> bool:
         """Whether it uses gossip_hvd."""
-        return self.library in (OURS, OURS_KERAS)
+        return self.library in (OURS, OURS_KERAS, OURS_LIGHTNING)
 
 
 EXPONENTIAL = {"base": "gossip", "topology": "one_peer_exponential"}
@@ -108,6 +109,7 @@ ENTRANTS = {
     ),
     f"Keras: {AUTO_METHOD}": Entrant(OURS_KERAS, {"method": "auto"}),
     f"Keras: {DEFAULT}": Entrant(OURS_KERAS),
+    f"Lightning: {DEFAULT}": Entrant(OURS_LIGHTNING),
     "Keras: Horovod": Entrant(HOROVOD_KERAS),
     "Keras: Horovod, fp16": Entrant(HOROVOD_KERAS, {"compression": "fp16"}),
     f"Keras: {AUTO}": Entrant(OURS_KERAS, {"recipe": "auto"}),

@@ -7,7 +7,7 @@ the figure is the time until the test loss is that of Horovod's last step.
 from __future__ import annotations
 
 from benchmarks.papers.cases import Case, Runs, finals, read_runs, spread
-from benchmarks.papers.entrants import AUTO_METHOD, BERT_BYTES, CORRECTED_DELAYED_INT4, DEFAULT
+from benchmarks.papers.entrants import AUTO_METHOD, BERT_BYTES, CORRECTED_DELAYED_INT4
 from benchmarks.papers.slow_link import BASELINE, SLEEP, TRANSFER_OVER_COMPUTE
 from benchmarks.papers.time_to_loss import TimeToLoss, time_to_loss
 from tools.tables import Tables, markdown
@@ -22,9 +22,6 @@ MEGABITS = round(8e-6 * BERT_BYTES / (TRANSFER_OVER_COMPUTE * SLEEP), 1)
 
 FRAMEWORKS = "", "Keras: "
 """The prefixes of the entrants' names."""
-
-LONG = 1500
-"""The steps of a further run of Keras with only the import changed."""
 
 
 def by_seed(name: str, steps: int) -> list[Case]:
@@ -42,7 +39,6 @@ def _rows(framework: str) -> list[tuple[str, int]]:
 def cases() -> list[Case]:
     """Return all runs."""
     rows = [row for one in FRAMEWORKS for row in _rows(one)]
-    rows += [(f"Keras: {DEFAULT}", steps) for steps in (STEPS, LONG)]
     return [case for row in rows for case in by_seed(*row)]
 
 
@@ -73,21 +69,4 @@ def report(runs: Runs) -> str:
     return markdown(["", "steps", "whole run, s", "test loss", "a step, ms", "speed-up"], rows)
 
 
-def default_report(runs: Runs) -> str:
-    """Return Keras's runs with only the import changed; Horovod's long run is extrapolated."""
-    baseline, rows = runs[by_seed(f"Keras: {BASELINE}", STEPS)[0]], []
-    for steps in (STEPS, LONG):
-        ours = runs[by_seed(f"Keras: {DEFAULT}", steps)[0]]
-        their, our = baseline["seconds"][-1], ours["seconds"][-1]
-        their += (steps - STEPS) * baseline["later_step"]
-        seconds = f"{their:.0f}" if steps == STEPS else f"*{their:.0f}*", f"{our:.0f}"
-        gap = f"{100 * (ours['loss'] / baseline['loss'] - 1):+.1f}" if steps == STEPS else ""
-        rows.append([f"{steps:,}", *seconds, gap, f"**{their / our:.2f}**"])
-    head = ["steps", "Horovod in fp16, s", "the default, s", "test loss, % more", "speed-up"]
-    return markdown(head, rows)
-
-
-TABLES: Tables = {
-    "adamw": lambda: report(read_runs()),
-    "adamw_default": lambda: default_report(read_runs()),
-}
+TABLES: Tables = {"adamw": lambda: report(read_runs())}

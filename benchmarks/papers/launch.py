@@ -19,6 +19,7 @@ from benchmarks.papers.entrants import (
     ENTRANTS,
     HOROVOD_KERAS,
     OURS_KERAS,
+    OURS_LIGHTNING,
 )
 from benchmarks.papers.links import HOSTS, frames_of, rate_of
 from benchmarks.race.contenders import TUNED, Contender
@@ -38,6 +39,13 @@ RING = {
 }
 """Makes Open MPI's all-reduce a ring, as NCCL's is. With its own choice for so small a model,
 Horovod's step on the slow link takes a third longer."""
+
+PROGRAMS = {
+    HOROVOD_KERAS: "keras_program",
+    OURS_KERAS: "keras_program",
+    OURS_LIGHTNING: "lightning_program",
+}
+"""The ranks' modules, for the libraries that a loop of PyTorch does not use."""
 
 OFFLINE = {
     "HF_HUB_OFFLINE": "1",
@@ -112,7 +120,7 @@ def launch(
     hosts = case.ranks // entrant.node_size if case.megabits else 1
     if not case.megabits:
         variables["GOSSIP_HVD_NODE_SIZE"] = f"{entrant.node_size}"
-    module = "keras_program" if entrant.library in (HOROVOD_KERAS, OURS_KERAS) else "program"
+    module = PROGRAMS.get(entrant.library, "program")
     job = {"cases": cases, "file": f"{file}", "about": about(benchmark)}
     program = [sys.executable, "-m", f"benchmarks.{package}.{module}", json.dumps(job)]
     rate, frames = rate_of(case.megabits), frames_of(case)
