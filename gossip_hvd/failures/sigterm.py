@@ -221,7 +221,7 @@ class Terminator:
         leaves = outcome.exit or self._others_train_on
         self.agreement.restart(lambda wish: leaves or (outcome.stop and not wish.leave))
         if outcome.leaving and any(self._rank == node[0] for node in self.nodes()):
-            follows = "All machines save. Then the others train on without that machine."
+            follows = "All machines save. Then that machine leaves the job."
             messages.show(f"{outcome.reason}. {follows}")
         self._in_callbacks = True
         try:

@@ -234,6 +234,19 @@ class TrainingLoop:
                 return
             self._commits.commit(lambda: None)
 
+    def before_closed_step(self) -> None:
+        """Call it in place of ``before_step`` where no machine can join.
+
+        Raises:
+            PeerLostError: if the job has saved because nobody has a lost machine's rows.
+        """
+        if self._must_wait and any(self.gather(self._lacks_machine)):
+            mark_run(LEFT)
+            raise PeerLostError(
+                "a machine is lost, no other one has its rows, and it could not join in the middle "
+                "of an epoch. The training is saved; to resume it, start all machines again."
+            )
+
     @property
     def _lacks_machine(self) -> bool:
         roster = self._session.roster

@@ -29,7 +29,7 @@ def row(number):
 
 class Stream(IterableDataset):
     def __iter__(self):
-        first, times = ROWS * IS_OTHER, 2 if IS_OTHER and "longer" in WORDS else 1
+        first, times = ROWS * IS_OTHER, 3 if IS_OTHER and "longer" in WORDS else 1
         return map(row, range(first, first + times * ROWS // 5))
 
 
@@ -76,14 +76,21 @@ def with_lightning(layer, data):
         def training_step(self, batch):
             return loss_of(layer, **batch)
 
+        def train_dataloader(self):
+            return DataLoader(data, BATCH * (2 if "larger" in WORDS else 1))
+
         def configure_optimizers(self):
             return torch.optim.SGD(self.parameters(), RATE)
 
     folder = os.environ.get("OUTPUT", "out")
     trainer = pl.Trainer(
-        max_epochs=1, default_root_dir=folder, logger=False, enable_progress_bar=False
+        max_epochs=2 if "reloading" in WORDS else 1,
+        reload_dataloaders_every_n_epochs=int("reloading" in WORDS),
+        default_root_dir=folder,
+        logger=False,
+        enable_progress_bar=False,
     )
-    trainer.fit(Model(), DataLoader(data, BATCH * (2 if "larger" in WORDS else 1)))
+    trainer.fit(Model())
 
 
 if "seeded" in WORDS:

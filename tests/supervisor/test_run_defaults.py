@@ -17,6 +17,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.default_method
 ROWS, BATCH = 200, 4
 OTHER = {"transformers": "lightning", "lightning": "transformers"}
 
+only_lightning = pytest.mark.parametrize("job", ["lightning"], indirect=True)
+
 
 class Job:
     """The program ``run_defaults.py`` under one trainer, on the machines a and b."""
@@ -91,12 +93,25 @@ def test_streams_of_their_own_are_read_whole(job):
     assert {*job.numbers("trained")} == {*range(40), *range(ROWS, ROWS + 40)}
 
 
-def test_an_epoch_of_lightning_reads_all_of_a_longer_stream(job):
-    if job.trainer != "lightning":
-        pytest.skip("Hugging Face's trainers count the steps of a stream, not its epochs")
+@only_lightning
+def test_an_epoch_reads_all_of_a_longer_stream_also_after_a_resume(job):
+    job.interrupt("stream own longer slowly")
     for one in job.start("stream own longer"):
         one.ends()
-    assert {*job.numbers("trained")} == {*range(40), *range(ROWS, ROWS + 80)}
+    assert {*job.numbers("trained", "a")} == {*range(40)}
+    assert sorted(job.numbers("trained", "b")) == [*range(ROWS, ROWS + 120)]
+
+
+@only_lightning
+def test_reloaded_data_are_compared_with_those_of_their_epoch(job):
+    a, b = job.start("reloading seeded slowly")
+    b.wait_for("pass 22 ")
+    b.process.send_signal(signal.SIGINT)
+    b.ends(well=False)
+    assert "could not join in the middle of an epoch" in a.ends(well=False).text
+    assert "whose training data had other rows" in job.refusal("reloading seeded relabelled")
+    for one in job.start("reloading seeded"):
+        assert "starts again" not in one.ends().text
 
 
 def test_machines_with_one_output_folder_are_refused(job):

@@ -87,14 +87,22 @@ def _some_values(gradient: torch.Tensor | None, parameter: torch.Tensor) -> torc
 
 @contextmanager
 def in_evaluation_and_unchanged(model: torch.nn.Module) -> Iterator[None]:
-    """Within it only batch norm trains, and modules have copies of their attributes and buffers."""
+    """Within it only batch norm trains, and the model stays ``unchanged``."""
+    with unchanged(model):
+        for module in model.modules():
+            vars(module)["training"] = module.training and isinstance(module, _BatchNorm)
+        yield
+
+
+@contextmanager
+def unchanged(model: torch.nn.Module) -> Iterator[None]:
+    """Within it, all modules have copies of their attributes and buffers."""
     before = {module: dict(vars(module)) for module in model.modules()}
     try:
         for module, attributes in before.items():
             own = {name: _copy_of(v) for name, v in attributes.items() if not name.startswith("_")}
             buffers = {name: _copy_of(v) for name, v in module._buffers.items()}
-            is_training = module.training and isinstance(module, _BatchNorm)
-            vars(module).update(own, _buffers=buffers, training=is_training)
+            vars(module).update(own, _buffers=buffers)
         yield
     finally:
         for module, attributes in before.items():

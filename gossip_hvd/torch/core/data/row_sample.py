@@ -127,7 +127,7 @@ def sample_rows(reading: Reading, part_of_time: float = 1.0) -> RowSample | None
         return None
 
 
-def hash_data(readings: Sequence[Reading]) -> dict[str, object]:
+def hash_data(readings: Sequence[Reading], seconds: float = math.inf) -> dict[str, object]:
     """Return, by names for messages, what recognizes these data sets in a later start.
 
     These are hashes of more and more rows, so a start that reads more slowly has some of them.
@@ -141,7 +141,7 @@ def hash_data(readings: Sequence[Reading]) -> dict[str, object]:
             continue
         try:
             labels = _hash_labels(reading.dataset)
-            hashes = reading.apply(partial(_hash_rows, SECONDS / len(readings)))
+            hashes = reading.apply(partial(_hash_rows, min(seconds, SECONDS) / len(readings)))
         except Exception as error:
             messages.debug(f"{name} cannot be recognized in a later start: {error!r}")
             continue

@@ -12,7 +12,7 @@ have not been trained again. But then their results are unchanged, so nothing ne
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
@@ -39,6 +39,8 @@ WAYS_ON = (
     "To begin anew, give run the option --fresh, or choose another output folder. To go on from "
     "it, name it in the program's settings."
 )
+
+ROWS = "the number of a machine's rows in a step"
 
 
 class Report(NamedTuple):
@@ -116,7 +118,11 @@ def begin_training(
 
 
 def require_same_data(
-    training: Training, readings: Sequence[Reading], rows: int | None, **settings: object
+    training: Training,
+    readings: Sequence[Reading],
+    rows: int | None,
+    epoch: int = 0,
+    **settings: object,
 ) -> None:
     """Refuse to resume with other data; all ranks must call, after ``begin_training``.
 
@@ -124,14 +130,15 @@ def require_same_data(
         training: the one that is about to take its first step.
         readings: its data sets.
         rows: those of this machine in a step, if they are known.
+        epoch: for which the program has made its loaders.
         settings: those that were not known to ``Training``.
 
     Raises:
         SystemExit: as ``begin_training``.
     """
     current = session.current()
-    data = settings | ({"the number of a machine's rows in a step": rows} if rows else {})
-    hashes = hash_data(readings) if is_first_local_rank() else {}
+    data = settings | _of_epoch({ROWS: rows} if rows else {}, epoch)
+    hashes = _of_epoch(hash_data(readings) if is_first_local_rank() else {}, epoch)
     if not (current.roster.is_joining or current.roster.joins):  # Else the running job counts.
         is_known = not is_first_local_rank() or bool(hashes.keys() & training.data.keys())
         changes = training.other_data(data), training.other_data(hashes)
@@ -144,7 +151,20 @@ def require_same_data(
         for sentence in filter(None, (*of_steps, *of_rows)):
             stop_program(f"{sentence} {WAYS_ON}")
     if is_first_local_rank():
-        training.mark("data", training.data or data | hashes)
+        training.mark_data(data | hashes | training.data)
+
+
+def note_reloaded_data(
+    training: Training, readings: Sequence[Reading], rows: int | None, epoch: int, seconds: float
+) -> None:
+    """Let a later start compare the loaders of this epoch; hashing takes about so many seconds."""
+    if is_first_local_rank():
+        data = hash_data(readings, seconds) | ({ROWS: rows} if rows else {})
+        training.mark_data(_of_epoch(data, epoch))
+
+
+def _of_epoch(data: Mapping[str, object], epoch: int) -> dict[str, object]:
+    return {f"{name} in epoch {epoch}" if epoch else name: one for name, one in data.items()}
 
 
 def _start_again_if_seed_differs(seeds: Sequence[int | None]) -> None:

@@ -6,13 +6,14 @@ other resumes after a restart, says what the job trains, and logs the job's stat
 
 from __future__ import annotations
 
+import time
 import zipfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from gossip_hvd.job import session
 from gossip_hvd.job.run_seed import has_seed_of_run, separate_noise
@@ -21,12 +22,16 @@ from gossip_hvd.rendezvous.run_folder import current_task
 from gossip_hvd.torch.core.data.random_state import RandomState
 from gossip_hvd.torch.core.data.row_sample import Reading
 from gossip_hvd.torch.trainers.automatic import training
-from gossip_hvd.torch.trainers.automatic.beginning import begin_training, require_same_data
+from gossip_hvd.torch.trainers.automatic.beginning import (
+    begin_training,
+    note_reloaded_data,
+    require_same_data,
+)
 from gossip_hvd.torch.trainers.automatic.lightning_launch import prepare_launch, spawns
 from gossip_hvd.torch.trainers.automatic.lightning_screen import ScreenHooks
 from gossip_hvd.torch.trainers.lightning import searches
 from gossip_hvd.torch.trainers.lightning.checkpoints import savers_of
-from gossip_hvd.torch.trainers.lightning.data import batch_size_of
+from gossip_hvd.torch.trainers.lightning.data import batch_size_of, is_indexed
 from gossip_hvd.torch.trainers.lightning.settings import settings_of
 
 MODULES = {
@@ -40,6 +45,27 @@ RESTORE = "_restore_modules_and_callbacks"
 
 ENDED_BY_STOP = 143
 """The exit code of a spawned process that finds the job stopped."""
+
+
+HASHING = 0.01
+"""The part of the time since the last loaders for which new ones are hashed."""
+
+
+class _Data(NamedTuple):
+    """The data sets that a later start can compare, a machine's rows in a step, and their epoch."""
+
+    readings: list[Reading]
+    rows: int | None
+    epoch: int
+
+
+class _Noted(NamedTuple):
+    """The loaders that a training's marker has described last, and when."""
+
+    training: training.Training
+    accumulation: int
+    epoch: int
+    time: float
 
 
 def callbacks(package: str) -> list[Any]:
@@ -66,6 +92,7 @@ class _UnderRun(ScreenHooks):
     package: str
     _unchecked: tuple[training.Training, int] | None = None
     _common_state: RandomState | None = None
+    _noted: _Noted | None = None
 
     def __init__(self) -> None:
         # Taken here, since each call of ``fit`` may run in newly spawned processes.
@@ -102,16 +129,21 @@ class _UnderRun(ScreenHooks):
         if self._unchecked is None:
             return
         (this, accumulation), self._unchecked = self._unchecked, None
-        loaders = trainer.fit_loop._combined_loader.flattened
-        loaders = [] if trainer.reload_dataloaders_every_n_epochs else loaders
-        size = batch_size_of(loaders[0]) if loaders and not searches.tuned_names else None
-        rows = size and trainer.world_size * size * accumulation
         settings = {} if searches.tuned_names else training.shaping_steps(settings_of(trainer))
+        data = _data_of(trainer, accumulation)
         with _failing_if_spawned(trainer):
-            require_same_data(this, [*map(Reading.of_loader, loaders)], rows, **settings)
+            require_same_data(this, data.readings, data.rows, data.epoch, **settings)
+        self._noted = _Noted(this, accumulation, data.epoch, time.monotonic())
         if has_seed_of_run() and not current_task()["options"].get("same_batch"):
             self._common_state = RandomState.current()
             separate_noise(session.current().roster.data_shard[0])
+
+    def on_train_epoch_start(self, trainer: Any, *_: Any) -> None:
+        """Describe the loaders in the marker, if Lightning has made them anew."""
+        noted = self._noted
+        if noted and (data := _data_of(trainer, noted.accumulation)).epoch != noted.epoch:
+            note_reloaded_data(noted.training, *data, HASHING * (time.monotonic() - noted.time))
+            self._noted = noted._replace(epoch=data.epoch, time=time.monotonic())
 
     def on_train_end(self, *arguments: Any) -> None:
         """Let all machines split the data of a further training alike."""
@@ -148,6 +180,19 @@ def _refuse_search_inside_fit(trainer: Any) -> None:
             "find its own value in the middle of fit. Search before fit instead, with "
             "Tuner(trainer).lr_find or scale_batch_size; then all machines take one result."
         )
+
+
+def _data_of(trainer: Any, accumulation: int) -> _Data:
+    """Describe the present loaders; a stream only while no restored state can have moved it."""
+    fit_loop = trainer.fit_loop
+    loaders = fit_loop._combined_loader.flattened
+    size = None if searches.tuned_names else batch_size_of(loaders[0])
+    has_moved = trainer.current_epoch or (trainer.datamodule and trainer.datamodule.state_dict())
+    readings = [
+        Reading.of_loader(one if is_indexed(one) or not has_moved else None) for one in loaders
+    ]
+    epoch = fit_loop._last_train_dl_reload_epoch if trainer.reload_dataloaders_every_n_epochs else 0
+    return _Data(readings, size and trainer.world_size * size * accumulation, epoch)
 
 
 def _settings_of(trainer: Any) -> dict[str, object]:

@@ -40,6 +40,9 @@ NOT_OF_A_STEP = re.compile(r"eval|val_|save|predict|best|^do_|name$|_id$|time|da
 SAME_BATCH = "the option --same-batch"
 """A setting of every training, since it decides how many steps an epoch has."""
 
+RELOADS = 8
+"""So many of the latest loaders are described, if a program makes them anew for its epochs."""
+
 _numbers = itertools.count()
 
 _listings: dict[str, tuple[int, dict[Path, float]]] = {}
@@ -104,6 +107,7 @@ class Training:
         if self._settings[SAME_BATCH] == "off":  # Each one adds its batch to a step.
             self._settings["the number of machines"] = setting("MACHINES")
         self._resumed: dict[str, Any] = {}  # the marker's entry for the checkpoint
+        self._noted: list[Mapping[str, object]] = []
 
     def look_for_checkpoint(self, find: Callable[[Path], Iterable[Path]], asked: Any) -> None:
         """Find the newest checkpoint of an earlier start of this training.
@@ -224,6 +228,11 @@ class Training:
     def end(self, first_step: int, last_step: int) -> None:
         """Note that training has returned; it is finished if the program goes on to another one."""
         ended.append(Ended(self, first_step, last_step))
+
+    def mark_data(self, data: Mapping[str, object]) -> None:
+        """Add what describes the data; the first call's stays, and that of the latest few."""
+        self._noted = [*self._noted[:1], *self._noted[1:][1 - RELOADS :], data]
+        self.mark("data", {name: value for one in self._noted for name, value in one.items()})
 
     def mark(self, name: str, value: object) -> None:
         """Add something to the entry that ``mark_unfinished`` has written."""

@@ -279,10 +279,7 @@ class TrainingData:
         """Say how large a step is, once the machines have one model."""
         if self._spans_job:
             return
-        text = (
-            "Each machine reads all the training data that the script gives it. If they have the "
-            "same data, divide it by ddp.rank() and ddp.size()."
-        )
+        text = "Each machine reads all the training data that the script gives it."
         if self._marker is not None:
             text = "Each machine reads all of its own training data."
         if self._divided or self._trainer.fit_loop._combined_loader is None:
@@ -305,7 +302,7 @@ class TrainingData:
             raise ConfigError(
                 f"the ranks have data for {every[:-1]} steps, and every epoch must end after "
                 f"{min(every)}, so the last rows of the larger data sets would never be trained "
-                "on. Give their loaders shuffle=True."
+                "on. Give their loaders shuffle=True, or give all machines equally many rows."
             )
         batches = min(fit_loop.max_batches, min(every) * trainer.accumulate_grad_batches)
         fit_loop.max_batches = batches
@@ -493,8 +490,7 @@ def fingerprint_of_loader(loader: Any, *, reads: bool) -> Fingerprint:
 
 
 def _has_fixed_order(loader: Any) -> bool:
-    """Return whether a loader reads its rows in the same order in every epoch."""
-    if not is_indexed(loader):
-        return True
-    sampler = _sampler_of(loader)
-    return isinstance(sampler, SequentialSampler) or not getattr(sampler, "shuffle", True)
+    """Return False if one of a loader's samplers says that it shuffles."""
+    batches = getattr(loader, "batch_sampler", None)
+    samplers = batches, getattr(batches, "sampler", None), getattr(loader, "sampler", None)
+    return not any(getattr(one, "shuffle", "Random" in type(one).__name__) for one in samplers)

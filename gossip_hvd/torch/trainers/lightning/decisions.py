@@ -22,12 +22,12 @@ from gossip_hvd.torch.trainers.lightning import checkpoints
 from gossip_hvd.torch.trainers.lightning.metrics import JobMetrics
 from gossip_hvd.torch.trainers.lightning.patches import Patches
 from gossip_hvd.torch.trainers.lightning.replicas import Replicas
+from gossip_hvd.torch.trainers.lightning.stream_ends import END_EPOCH, StreamEnds
 
 # SAVE and STOP come from SIGTERM and from ``request_stop``; these come from the trainer.
 SHOULD_STOP = "should_stop"
 CHECKPOINT = "checkpoint"
 METRICS = "metrics"
-END_EPOCH = "end the epoch"
 
 BY_CLOCK = "timed checkpoint"
 
@@ -47,6 +47,7 @@ class Decisions:
         replicas: merges the model.
         spans_job: whether Lightning's own collectives reach all machines. Then its callbacks save
             on all ranks at once by themselves.
+        has_own_rows: whether machines that meet by address each read batches of their own.
     """
 
     def __init__(
@@ -56,6 +57,8 @@ class Decisions:
         loop: TrainingLoop,
         replicas: Replicas,
         spans_job: bool,
+        *,
+        has_own_rows: bool,
     ) -> None:
         self._trainer = trainer
         self._patches = patches
@@ -66,8 +69,6 @@ class Decisions:
         self._decided: frozenset[str] | None = None  # at this place, once the ranks could meet
         self._unmerged_saves: list[Callable[[], None]] = []
         self._saved_step = -1
-        self._next_batch: list[Any] = []
-        self._is_repeating = self._repeats_next = False
         self._stops = False
         self._is_acting = False
         self._is_validating = False
@@ -77,6 +78,7 @@ class Decisions:
         self._timed = {f"{BY_CLOCK} {number}": one for number, one in enumerate(timed)}
         self._saved_at = dict.fromkeys(self._timed, time.monotonic())
         self._metrics = JobMetrics(trainer, patches, loop) if session.current().own_job else None
+        self._streams = StreamEnds(trainer, patches, loop) if has_own_rows else None
         self._follow_loops()
         self._withhold_stop()  # A resumed Timer may have run out already.
         if not loop.has_joined:
@@ -97,7 +99,6 @@ class Decisions:
             wrap(fit_loop, "on_run_start", self._without_stop)
             wrap(epoch_loop, "on_run_start", self._without_stop)
         if self._metrics is not None:
-            wrap(trainer.strategy, "backward", self._backward)
             wrap(epoch_loop, "_get_monitor_value", self._with_job_metrics)
             for monitor in checkpoints.monitors_of(trainer):
                 wrap(monitor, "on_train_epoch_end", self._with_job_metrics)
@@ -162,32 +163,19 @@ class Decisions:
         begin()
 
     def _run_batch(self, run: Callable[[Any], None], fetcher: Any) -> None:
-        if not self._trainer.reload_dataloaders_every_n_epochs:
+        if self._trainer.reload_dataloaders_every_n_epochs:
+            self._loop.before_closed_step()
+        else:
             self._loop.before_step(self._trainer.global_step)
-        self._next_batch = getattr(fetcher, "batches", [])[:1]  # Only a stream is prefetched.
-        run(fetcher)
+        if self._streams is None:
+            run(fetcher)
+        else:
+            self._streams.run_batch(run, fetcher)
 
     def begin_batch(self) -> None:
-        """End the epoch of a stream for all ranks, once it has run out on all of them.
-
-        Until then, a rank without rows repeats its last batch, with a gradient of zero.
-        """
-        self._is_repeating, self._repeats_next = self._repeats_next, False
-        if not (self._next_batch and session.current().own_job):
-            return
-        fit_loop = self._trainer.fit_loop
-        progress = fit_loop.epoch_loop.batch_progress
-        fetcher = fit_loop._data_fetcher
-        decided = self._loop.decide([END_EPOCH] if progress.is_last_batch else [])
-        self._loop.wish(decided - {END_EPOCH})  # That is for the end of the step.
-        ends = END_EPOCH in decided and all(self._loop.gather(progress.is_last_batch))
-        if progress.is_last_batch:
-            fetcher.done = progress.is_last_batch = ends
-            fetcher.batches = [] if ends else self._next_batch
-            self._repeats_next = not ends
-
-    def _backward(self, backward: Callable[..., Any], loss: Any, *more: Any, **how: Any) -> Any:
-        return backward(0 * loss if self._is_repeating else loss, *more, **how)
+        """The trainer has fetched a batch."""
+        if self._streams is not None:
+            self._streams.begin_batch()
 
     def end_batch(self) -> None:
         """Open the place after a batch, before the other callbacks run."""

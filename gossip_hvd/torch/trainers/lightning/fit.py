@@ -163,7 +163,14 @@ class Fit:
         needs_all = needs_all_machines(self._options, same_batch=same_batch)
         loop = TrainingLoop(self._resuming.state(), saves=True, needs_all=needs_all)
         self._resuming.begin(loop, self._plan)
-        self._decisions = Decisions(trainer, self._patches, loop, self.replicas, self._spans_job)
+        self._decisions = Decisions(
+            trainer,
+            self._patches,
+            loop,
+            self.replicas,
+            self._spans_job,
+            has_own_rows=bool(session.current().own_job) and not same_batch,
+        )
         self._data.begin_training(partial(self._let_machines_join, loop))
         try:
             if not loop.has_joined:
