@@ -80,7 +80,7 @@ def table(runs: Sequence[Run], task: str) -> str:
 
 def table_of_trials(trials: Sequence[Run]) -> str:
     """Return the settings and results of trials in Markdown."""
-    settings = "steps", "batch", "accumulation", "rate", "options"
+    settings = "steps", "batch", "accumulation", "rate"
     rows = (
         [
             run["entrant"],
