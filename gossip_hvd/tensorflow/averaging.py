@@ -61,7 +61,9 @@ def _average_in_range(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
 def _outside_fp16(gradients: Sequence[Any], how: NodeAverage, name: str) -> Any:
     """Return for each gradient whether it leaves that range on any rank; sparse ones are exact."""
     dense = (tf.zeros([]) if isinstance(g, tf.IndexedSlices) else _wide(g) for g in gradients)
-    peaks = tf.stack([tf.cast(tf.reduce_max(tf.abs(one)), tf.float64) for one in dense])
+    # ``tf.abs`` would copy each gradient.
+    ends = [tf.stack([tf.reduce_max(one), -tf.reduce_min(one)]) for one in dense]
+    peaks = tf.reduce_max(tf.stack([tf.cast(one, tf.float64) for one in ends]), axis=1)
     leaves = leaves_fp16(how.weight * peaks, how.process_set.size(), how.predivide)
     flags = not_constant(tf.cast(leaves, tf.float32))
     arguments = {"op": horovod.Sum, "process_set": how.process_set, "ignore_name_scope": True}
@@ -83,25 +85,29 @@ def _average_by_route(gradients: Sequence[Any], how: NodeAverage, routes: HostRo
         names, groups = tuple(how.names[i] for i in bundle), int(bool(how.groups))
         return _average(some, replace(one, names=names, groups=groups))
 
-    def route_in_range(bundle: list[int]) -> Any:
-        """Return the route; the exact one in place of fp16 if a gradient leaves its range."""
-        halved = branches[FP16][0]
+    def average_in_fp16(bundle: list[int]) -> list[Any]:
+        """Repeat the bundle exactly if a gradient leaves the range; no transfer waits for that."""
+        halved, factor = branches[FP16]
         is_dense = not isinstance(gradients[bundle[0]], tf.IndexedSlices)
         if halved.exact is None or halved.process_set is None or not is_dense:
-            return route
+            return average(bundle, halved, factor)
+        tensors = unpacked({how.fields[i]: gradients[i] for i in bundle}, how.packs).values()
+        misfits = _outside_fp16([*tensors], halved, f"{halved.prefix}_{how.names[bundle[0]]}")
+        with tf.control_dependencies([misfits] if how.in_order else []):
+            means = average(bundle, halved, factor)
 
-        def checked() -> Any:
-            tensors = unpacked({how.fields[i]: gradients[i] for i in bundle}, how.packs).values()
-            name = f"{halved.prefix}_{how.names[bundle[0]]}"
-            return tf.where(tf.reduce_any(_outside_fp16([*tensors], halved, name)), EXACT, FP16)
+        def exactly() -> list[Any]:
+            with tf.control_dependencies(means):
+                return list(not_inlined(partial(average, bundle, *branches[EXACT]))())
 
-        return tf.cond(tf.equal(route, FP16), not_inlined(checked), lambda: route)
+        return tf.nest.flatten(tf.cond(tf.reduce_any(misfits), exactly, lambda: means))
 
     result, before = list(gradients), list[Any]()
     for bundle in _bundles(gradients, how):
+        cases = [partial(average, bundle, *one) for one in branches]
+        cases[FP16] = partial(average_in_fp16, bundle)
         with tf.control_dependencies(before):
-            chosen = route_in_range(bundle)
-            averaged = tf.switch_case(chosen, [partial(average, bundle, *one) for one in branches])
+            averaged = tf.switch_case(route, cases)
         before = tf.nest.flatten(averaged, expand_composites=True) if how.in_order else []
         for i, gradient in zip(bundle, averaged, strict=True):
             result[i] = gradient
