@@ -240,7 +240,7 @@ class TrainingLoop:
         Raises:
             PeerLostError: if the job has saved because nobody has a lost machine's rows.
         """
-        if self._must_wait and any(self.gather(self._lacks_machine)):
+        if self._must_wait and self._agree_on_loss():
             mark_run(LEFT)
             raise PeerLostError(
                 "a machine is lost, no other one has its rows, and it could not join in the middle "
@@ -251,6 +251,14 @@ class TrainingLoop:
     def _lacks_machine(self) -> bool:
         roster = self._session.roster
         return sum(map(len, roster.live_nodes)) < roster.data_shard[1]
+
+    def _agree_on_loss(self) -> bool:
+        """Return whether a machine is missing; one that is leaving takes no part in the gather."""
+        return self.misses_rows(self.gather(None))
+
+    def misses_rows(self, gathered: Collection[object]) -> bool:
+        """Return whether a result of ``gather`` lacks a rank whose rows nobody else has."""
+        return self._needs_all and len(gathered) < self._session.roster.data_shard[1]
 
     def _wait_for_lost_machine(self) -> bool:
         """Pass places for joins and stops, as steps would, until a machine has joined.
@@ -263,7 +271,7 @@ class TrainingLoop:
             SystemExit: after SIGTERM or a stop; the checkpoint is saved already.
         """
         self._must_wait, roster = False, self._session.roster
-        if not any(self.gather(self._lacks_machine)):
+        if not self._agree_on_loss():
             return False
         messages.show(
             f"the job has saved step {self.step}, and waits until the lost machine is started "
@@ -302,6 +310,8 @@ class TrainingLoop:
             self.wish([SAVE])
         if decision.stop:
             self.wish([STOP])
+        elif self._needs_all and not decision.leave:  # Another machine leaves after this step.
+            self.wish([WAIT])
         return self.decide_now(wishes)  # All ranks have the decision after this step.
 
     def wish(self, wishes: Collection[str]) -> None:

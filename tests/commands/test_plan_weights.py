@@ -51,7 +51,8 @@ def test_only_the_adapter_of_a_folder_counts(model, capsys):
     assert main(["plan", "--weights", f"{model}", *LINK.split()]) == 0
     text = " ".join(capsys.readouterr().out.split())
     assert "trains 16,384 weights" in text
-    assert "With exact gradients (--method allreduce) the speedup is 1.7" in text
+    assert "up to 1.7 times as fast" in text
+    assert "--same-batch -- YOUR COMMAND" in text
 
 
 @pytest.mark.parametrize(

@@ -35,9 +35,9 @@ class Job:
         command, environ = (*flags.split(), "--", *self.program(words)), self.environ | environ
         return [self.machines.run(n, *command, environ=environ, LISTEN=places[n]) for n in names]
 
-    def interrupt(self, words):
+    def interrupt(self, words, after=3):
         a, b = self.start(words)
-        b.wait_for("pass 12 ")
+        b.wait_for(f"pass {after} ")
         b.process.send_signal(signal.SIGINT)
         a.wait_for("waits until the lost machine is started again")
         a.process.send_signal(signal.SIGINT)
@@ -84,7 +84,7 @@ def test_a_rerun_is_the_same_training_or_is_refused(job):
         assert "with the random seed of its unfinished training" in one.ends().text
     trained = job.numbers("trained")
     assert not held_out & {*trained}
-    assert len(trained) == len({*trained}) >= ROWS - len(held_out) - 3 * BATCH
+    assert len(trained) == len({*trained}) == ROWS - len(held_out)
 
 
 def test_streams_of_their_own_are_read_whole(job):
@@ -95,7 +95,7 @@ def test_streams_of_their_own_are_read_whole(job):
 
 @only_lightning
 def test_an_epoch_reads_all_of_a_longer_stream_also_after_a_resume(job):
-    job.interrupt("stream own longer slowly")
+    job.interrupt("stream own longer slowly", after=11)
     for one in job.start("stream own longer"):
         one.ends()
     assert {*job.numbers("trained", "a")} == {*range(40)}

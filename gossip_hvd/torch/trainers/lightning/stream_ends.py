@@ -67,7 +67,10 @@ class StreamEnds:
         """Return what is left of the longest stream; all ranks call it once for each pass."""
         decided = self._loop.decide([] if mine == Batches.MORE else [END_EPOCH])
         self._loop.wish(decided - {END_EPOCH})  # That is for the end of the step.
-        return Batches(max(self._loop.gather(mine))) if END_EPOCH in decided else Batches.MORE
+        if END_EPOCH not in decided:
+            return Batches.MORE
+        every = self._loop.gather(mine)
+        return Batches.MORE if self._loop.misses_rows(every) else Batches(max(every))
 
     def _training_step(self, step: Callable[..., Any], *more: Any, **how: Any) -> Any:
         if not self._is_repeating:
