@@ -100,7 +100,7 @@ def _average_by_route(gradients: Sequence[Any], how: NodeAverage, routes: HostRo
             with tf.control_dependencies(means):
                 return list(not_inlined(partial(average, bundle, *branches[EXACT]))())
 
-        return tf.nest.flatten(tf.cond(tf.reduce_any(misfits), exactly, lambda: means))
+        return [*tf.nest.flatten(tf.cond(tf.reduce_any(misfits), exactly, lambda: means))]
 
     result, before = list(gradients), list[Any]()
     for bundle in _bundles(gradients, how):
