@@ -38,10 +38,10 @@ class MergingLoop:
         """
         if new := [optimizer for optimizer in optimizers if not is_distributed(optimizer)]:
             options = with_last_resort(options, new, whole_step)
+        for optimizer in new:
+            with nullcontext() if options["same_batch"] else for_merging_loop():
+                ddp.attach(model, optimizer, **options)
         for optimizer in optimizers:
-            if not is_distributed(optimizer):
-                with nullcontext() if options["same_batch"] else for_merging_loop():
-                    ddp.attach(model, optimizer, **options)
             self._models.append(optimizer.gossip._model)
             self._models[-1].begin_merging_loop(reader)
 

@@ -133,7 +133,8 @@ class _UnderRun(ScreenHooks):
         data = _data_of(trainer, accumulation)
         with _failing_if_spawned(trainer):
             require_same_data(this, data.readings, data.rows, data.epoch, **settings)
-        self._noted = _Noted(this, accumulation, data.epoch, time.monotonic())
+        if trainer.reload_dataloaders_every_n_epochs:
+            self._noted = _Noted(this, accumulation, data.epoch, time.monotonic())
         if has_seed_of_run() and not current_task()["options"].get("same_batch"):
             self._common_state = RandomState.current()
             separate_noise(session.current().roster.data_shard[0])
