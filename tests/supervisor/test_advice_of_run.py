@@ -71,8 +71,8 @@ def test_with_the_same_batch_the_steps_are_those_of_one_machine(tmp_path):
     for library in LIBRARIES:
         assert_one_training(found[library], steps=12)  # On CPUs no step is computed whole.
     for output in tmp_path.glob("*/output-*"):
-        for warning in ("mean over independent rows", "moving average"):
-            assert output.read_text().count(warning) == len(LIBRARIES)
+        assert output.read_text().count("mean over independent rows") == len(LIBRARIES)
+        assert "moving average" not in output.read_text()  # The machines have equal weights.
     assert not any("has no effect" in one.read_text() for one in tmp_path.glob("*/output-*"))
 
 
