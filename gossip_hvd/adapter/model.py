@@ -86,6 +86,9 @@ class Model:
     Attributes:
         number: counts the models of this process.
         key: prefix of operations' names; equal on all ranks, and different for every model.
+        delegated: whether Horovod itself averages the gradients of all ranks, and no round runs.
+        spans_all_ranks: whether every reduction is one of Horovod over all ranks, which its
+            ``join`` serves.
         factory: builds its engines.
         driver: waits for their operations.
         host: says which reductions the host library makes over all ranks.
@@ -118,6 +121,10 @@ class Model:
         self.session, self.method, self.options = current, method, options
         self.callbacks, self.sharded, self.steps_later = callbacks, sharded, steps_later
         self.number, self.skipped = next(_counter), 0
+        self.delegated = current.delegates(method)
+        is_one_node = current.scope == "world" and current.roster.stays_alone
+        self.spans_all_ranks = self.delegated or is_one_node
+        self._weight = sample_weight_of(current)
         self.key = f"gossip_hvd.{self.number}"
         self._record = Recorder(key=self.key)
         self.factory = EngineFactory(
@@ -147,7 +154,8 @@ class Model:
                 "before it, call optimizer.build(model.trainable_variables), then load_state_dict "
                 "or begin_at."
             )
-        self.reclaim()
+        if self._skipped_steps is not None and self._skipped_steps.engaged:
+            self._skipped_steps.reclaim()
         return self._built
 
     @property
@@ -169,17 +177,6 @@ class Model:
     def merging(self) -> str:
         """The call that averages the replicas, which warnings advise."""
         return self.listeners[ReplicaDrift].merging
-
-    @property
-    def delegated(self) -> bool:
-        """Whether Horovod itself averages the gradients of all ranks, so that no round runs."""
-        return self.session.delegates(self.method)
-
-    @property
-    def spans_all_ranks(self) -> bool:
-        """Whether every reduction is one of Horovod over all ranks, which its ``join`` serves."""
-        is_one_node = self.session.scope == "world" and self.session.roster.stays_alone
-        return self.delegated or is_one_node
 
     @property
     def present_method(self) -> Method:
@@ -361,27 +358,29 @@ class Model:
     def reduced(self) -> None:
         """The node has averaged its gradients: one more round is pending."""
         self._record.mark("reduced")
-        sample_weight_of(self.session).require_same_batch()
+        self._weight.require_same_batch()
         for listener in self.listeners:
             listener.reduced(self)
-        if self.delegated or self.engine.alone:
-            self.engine.membership.reduced_alone()
+        engine, host = self.engine, self.host
+        if self.delegated or engine.alone:
+            engine.membership.reduced_alone()
             return
         if self.run_overdue():
             self.count_step()
-        shares, data_rank = sample_weight_of(self.session).shares, self.session.roster.data_rank_of
-        self.engine.samples_of = (lambda rank: shares[data_rank(rank)]) if shares else None
-        self.host.count_bytes(self.engine, compresses=self._compression == "fp16")
-        by_host = self.host.current is not None
+        host.count_bytes(engine, compresses=self._compression == "fp16")
+        by_host = host.current is not None
         is_plain = by_host and self.driver.is_idle and not self.ended and self._record.heard is None
-        self.had_empty_round = is_plain and self.engine.count_empty_round()
-        if not self.had_empty_round and (steps := self.engine.reduced(by_host=by_host)) is not None:
-            if self.engine.weights_pending:
-                self._keep_weights()
-            self.run(steps)
-        if (device := self.engine.device) is not None:
+        self.had_empty_round = is_plain and engine.count_empty_round()
+        if not self.had_empty_round:
+            shares, data_rank = self._weight.shares, self.session.roster.data_rank_of
+            engine.samples_of = (lambda rank: shares[data_rank(rank)]) if shares else None
+            if (steps := engine.reduced(by_host=by_host)) is not None:
+                if engine.weights_pending:
+                    self._keep_weights()
+                self.run(steps)
+        if (device := engine.device) is not None:
             device.reduced()
-        self.host.follow(self.present_method)
+        host.follow(self.present_method)
 
     def vote_on_gradients(
         self, number: int, find_flags: Callable[[], Array], *, has_read: bool
@@ -460,6 +459,8 @@ class Model:
         """Run the round of a step that the program has skipped; returns whether one ran."""
         if self.driver.aside:
             self.run(iter(()))
+        elif self.had_empty_round and not (self.engine.lr_correction or self.engine.in_step):
+            return False
         if not (surely_skipped or self.callbacks.step_is_over()):
             return False
         if not self.engine.overdue:

@@ -487,43 +487,43 @@ class Engine:
     @property
     def layout(self) -> Layout:
         """The model's tensors and segments."""
-        return self.ctx.layout
+        return self.rounds.ctx.layout
 
     @property
     def device(self) -> Device | None:
         """The GPU that does the rounds' arithmetic; None if the host does."""
-        return self.ctx.values.device
+        return self.rounds.ctx.values.device
 
     @property
     def memory(self) -> Memory:
         """The program's own tensors, also while rounds change a copy."""
-        values = self.ctx.values
+        values = self.rounds.ctx.values
         return values.deferred.under if values.deferred else values.memory
 
     @property
     def cluster(self) -> Cluster:
         """The nodes that exchange; of a sharded model, the ranks that have this rank's shards."""
-        return self.ctx.cluster
+        return self.rounds.ctx.cluster
 
     @property
     def rank(self) -> int:
         """This rank's number in the world."""
-        return self.ctx.rank
+        return self.rounds.ctx.rank
 
     @property
     def node_ranks(self) -> tuple[int, ...]:
         """All ranks of this rank's node, whichever shards they hold."""
-        return self.ctx.nodes[self.ctx.node]
+        return self.rounds.ctx.nodes[self.rounds.ctx.node]
 
     @property
     def siblings(self) -> Sequence[int]:
         """The other ranks of this node, with which it shares the result of every round."""
-        return self.ctx.siblings
+        return self.rounds.ctx.siblings
 
     @property
     def record(self) -> Recorder:
         """The counters of bytes, and the last events."""
-        return self.ctx.record
+        return self.rounds.ctx.record
 
     def plan(self, number: int) -> Round:
         """Return what this node would send and receive in a round, given the present state."""
@@ -566,7 +566,7 @@ class Engine:
     @property
     def wire_dtype(self) -> str | None:
         """The format of gossiped values, as it was given or as the tuner has chosen it."""
-        return self.ctx.wire_dtype
+        return self.rounds.ctx.wire_dtype
 
     @property
     def backward(self) -> bool:
@@ -586,17 +586,17 @@ class Engine:
     @property
     def reductions(self) -> int:
         """Gradient reductions so far: the rounds that have started, and the pending ones."""
-        return self.scheduler.reductions
+        return self.rounds.scheduler.reductions
 
     @property
     def overdue(self) -> bool:
         """Whether a pending round can wait no longer; between two steps, one was skipped."""
-        return self.scheduler.overdue
+        return self.rounds.scheduler.overdue
 
     @property
     def in_step(self) -> bool:
         """Whether ``before_step`` has been called, and its ``after_step`` has not ended."""
-        return self.scheduler.current_step is not None
+        return self.rounds.scheduler.current_step is not None
 
     @property
     def warming_up(self) -> bool:
@@ -623,9 +623,9 @@ class Engine:
     @property
     def weights_pending(self) -> bool:
         """Whether a round that is pending or under way changes more than gradients."""
-        pending = range(self.number, self.scheduler.reductions)
+        pending = range(self.number, self.rounds.scheduler.reductions)
         return (
-            not self.scheduler.synchronized
+            not self.rounds.scheduler.synchronized
             or self.membership.catching_up
             or any({*flight.spec.plan.slots} - {GRADIENTS} for flight in self.rounds.flying)
             or any(self.method.when(number) == "step" for number in pending)
@@ -634,7 +634,7 @@ class Engine:
     @property
     def defers(self) -> bool:
         """Whether rounds change a copy of the weights, as they do from ``defer`` to ``commit``."""
-        return self.ctx.values.deferred is not None
+        return self.rounds.ctx.values.deferred is not None
 
     @property
     def edits(self) -> Edits | None:

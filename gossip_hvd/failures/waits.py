@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import TracebackType
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from gossip_hvd.errors import GossipError
 from gossip_hvd.failures.children import off_in_children, refuse_in_child
@@ -78,6 +78,13 @@ class Subject(Protocol):
 
     def moved(self) -> int:
         """A number that changes with every progress."""
+
+
+class LazyFacts(NamedTuple):
+    """The subject of a frequent, short wait; ``facts`` is called only if the wait gets long."""
+
+    facts: Callable[[], Facts]
+    moved: Callable[[], int] = int
 
 
 class Wait:

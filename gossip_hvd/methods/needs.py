@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cached_property
 
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Needs:
     """What a method needs; the defaults are those of plain gossip after the local step.
 
@@ -70,27 +71,27 @@ class Needs:
     segmented: bool = True
     lead: str = ""
 
-    @property
+    @cached_property
     def gossiped(self) -> tuple[str, ...]:
         """The slots that rounds with the rule ``"mix"`` send."""
         return self.writes if self.gossips is None else self.gossips
 
-    @property
+    @cached_property
     def exchanges(self) -> bool:
         """Whether anything is ever sent to another node."""
         return bool(self.gossiped or self.averages or self.quantized or self.shared)
 
-    @property
+    @cached_property
     def replicated(self) -> bool:
         """Whether all nodes step with one gradient in every round, and so stay equal."""
         return self.writes == (GRADIENTS,) and not self.gossiped
 
-    @property
+    @cached_property
     def drifts(self) -> bool:
         """Whether nodes exchange something, and yet have weights of their own."""
         return self.exchanges and not self.replicated
 
-    @property
+    @cached_property
     def has_local_steps(self) -> bool:
         """Whether nodes step with their own gradients and then average their weights as they are.
 

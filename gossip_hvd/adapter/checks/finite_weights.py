@@ -10,19 +10,16 @@ import numpy as np
 
 from gossip_hvd.adapter.checks.check import Check
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.sampling.sampler import Values
+from gossip_hvd.adapter.sampling.sampler import PERIOD, Values
 from gossip_hvd.adapter.sampling.samples import Sample
 from gossip_hvd.adapter.step_listeners import StepListener
 from gossip_hvd.errors import NotFiniteError
-
-PERIOD = 32
-"""The rounds between two looks; each sums all weights."""
 
 
 class FiniteWeights(Check):
     """Runs on every rank; under an all-reduce they all find the same."""
 
-    topic, reads = "finite weights", Values.WEIGHTS
+    topic, reads, may_rest = "finite weights", Values.WEIGHTS, True
 
     def start(self) -> bool:  # noqa: D102
         self._infinite: set[str] | None = None  # at the first look

@@ -26,7 +26,7 @@ ROUNDING = 1e-6
 class HabitCheck(Check):
     """Forbids gossip once ``note`` has been told of the habit in some steps in a row."""
 
-    reads, guards_gossip = Values.STEP, True
+    reads, guards_gossip, may_rest = Values.STEP, True, True
     _looks = _in_a_row = 0
 
     def start(self) -> bool:  # noqa: D102
@@ -93,6 +93,7 @@ class _NextWeights(Subscriber):
     """Reads the weights for ``WeightEdits``; a subscriber reads only one kind of values."""
 
     topic, reads, guards_gossip = f"{WEIGHT_EDITS}, next step", Values.WEIGHTS, True
+    may_rest = True  # It follows a step of this library's all-reduce.
 
     def __init__(self, check: WeightEdits) -> None:
         super().__init__(check.sampler)

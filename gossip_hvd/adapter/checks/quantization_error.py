@@ -45,7 +45,7 @@ INCOMPLETE = 16
 class QuantizationError(Check):
     """Tells the tuner which all-reduces are too coarse; with fixed options it warns."""
 
-    topic, reads = QUANTIZATION_ERROR, Values.BLOCKS
+    topic, reads, may_rest = QUANTIZATION_ERROR, Values.BLOCKS, True
 
     def start(self) -> bool:  # noqa: D102
         sampler = self.sampler

@@ -45,7 +45,7 @@ class RareRows(Check):
     """Compares the rows that successive batches of rank 0's node use."""
 
     topic, reads = RARE_ROWS, Values.TABLES
-    guards_gossip = True
+    guards_gossip = may_rest = True
     _first_looks, _looked_at = STEPS, 0
 
     def start(self) -> bool:  # noqa: D102

@@ -33,7 +33,7 @@ KEPT = 64
 class Replicas(Check):
     """Compares this rank's sketches with those of its children."""
 
-    topic, reads = "weights", Values.WEIGHTS
+    topic, reads, may_rest = "weights", Values.WEIGHTS, True
     _is_due = _differed = _awaits_merge = False
     _trained = False  # whether another optimizer has left the replicas apart before the start
 

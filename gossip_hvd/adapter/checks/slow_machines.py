@@ -77,7 +77,7 @@ class SlowMachines(Check):
         speeds: on rank 0, that of each machine in the latest window.
     """
 
-    topic = "slow machine"
+    topic, may_rest = "slow machine", True
     speeds: Sequence[MachineSpeed] = ()
     _suspect: Sequence[int] = ()  # the data ranks of the last window's cause
     _slow_node: int | None = None

@@ -41,7 +41,7 @@ class SampleGatherer(Subscriber):
     """Runs on the first rank of each node under gossip; nobody waits for its messages."""
 
     topic, reads = "probe", Values.STEP
-    guards_gossip = True
+    guards_gossip = may_rest = True
 
     def start(self) -> bool:  # noqa: D102
         self._steps: dict[int, dict[int, Mapping[str, Any]]] = {}  # by round and node

@@ -23,6 +23,7 @@ from gossip_hvd.adapter.sampling.samples import (
     Probe,
     Sample,
     TableGradient,
+    is_sampled,
 )
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.methods.host_allreduce import HostAllReduce
@@ -30,6 +31,10 @@ from gossip_hvd.tuning.findings import Finding
 
 if TYPE_CHECKING:
     from gossip_hvd.adapter.sampling.windows import Window
+
+
+PERIOD = 32
+"""A sampler that rests still reports the last of every so many rounds."""
 
 
 class Values(IntEnum):
@@ -50,10 +55,11 @@ class Subscriber:
         reads: the values that the framework must read for it, whenever ``is_due`` says so.
         guards_gossip: whether ``method="auto"`` needs it to gossip, even if the checks are off.
         is_undecided: whether it needs samples of the next steps of all-reduce for a verdict.
+        may_rest: whether it can do without the steps in which the sampler ``is_resting``.
     """
 
     topic = ""
-    guards_gossip = is_undecided = False
+    guards_gossip = is_undecided = may_rest = False
     reads: Values | None = None
 
     def __init__(self, sampler: StepSampler) -> None:
@@ -139,6 +145,8 @@ class StepSampler:
             after the round, and then sees a change one step early.
         hides_own_gradient: whether that all-reduce was the host library's, which leaves no node's
             own gradient to be read.
+        is_resting: whether the host library's steps are so short that most subscribers hear only
+            the reductions for which ``is_sampled`` is true, and the last of each ``PERIOD``.
         has_finding: whether the tuner has been given a reason not to gossip.
         errors: by topic, the errors that have removed subscribers.
         read_weights: returns a sample of the weights as they are now; the framework sets it.
@@ -157,11 +165,11 @@ class StepSampler:
         self._is_limited = model.options.forbids_gossip
         self.total = self.rounds = 0
         self.all_reduces = self.may_have_averaged = self.chooses_method
-        self.hides_own_gradient = self.has_finding = False
+        self.hides_own_gradient = self.has_finding = self.is_resting = False
         self.errors: dict[str, Exception] = {}
         self.read_weights: Callable[[], Sample | None] = lambda: None
         self._subscribers: tuple[Subscriber, ...] = ()
-        self._audiences: dict[str | Values, list[Subscriber]] = {}
+        self._audiences: dict[tuple[str | Values | None, bool], list[Subscriber]] = {}
         self._reports.listen(self.number, self)
 
     @property
@@ -239,24 +247,32 @@ class StepSampler:
                 self.unsubscribe(subscriber, error)
         return results
 
-    def _audience(self, of: str | Values) -> list[Subscriber]:
-        """Return the subscribers that read these values, or override the method of this name."""
-        if (found := self._audiences.get(of)) is None:
+    def _audience(self, of: str | Values | None) -> list[Subscriber]:
+        """Return the subscribers that read these values, any tensors, or override this method."""
+        if (found := self._audiences.get((of, self.is_resting))) is None:
+            awake = [one for one in self._subscribers if not (one.may_rest and self.is_resting)]
             if isinstance(of, Values):
-                found = [one for one in self._subscribers if one.reads is of]
+                found = [one for one in awake if one.reads is of]
+            elif of is None:
+                found = [one for one in awake if one.reads not in (None, Values.HYPERPARAMETERS)]
             else:
                 empty = getattr(Subscriber, of)
-                found = [one for one in self._subscribers if getattr(type(one), of) is not empty]
-            self._audiences[of] = found
+                found = [one for one in awake if getattr(type(one), of) is not empty]
+            self._audiences[of, self.is_resting] = found
         return found
+
+    @property
+    def may_read_tensors(self) -> bool:
+        """Whether any subscriber may want weights or gradients in the step that is under way."""
+        return bool(self._audience(None))
 
     def may_want(self, values: Values) -> bool:
         """Return whether a subscriber may want these values in some step; a graph asks this."""
-        return bool(self._audience(values))
+        return any(one.reads is values for one in self._subscribers)
 
     def wants(self, values: Values) -> bool:
         """Return whether a subscriber wants these values in the step that is under way."""
-        return bool(self.publish(id, values))
+        return bool(self._audience(values) and self.publish(id, values))
 
     def will_want(self, values: Values) -> bool:
         """Return what ``wants`` will, once the next reduction of an all-reduce is counted."""
@@ -294,7 +310,9 @@ class StepSampler:
             self.may_have_averaged = self.all_reduces or method.needs.replicated
             self.all_reduces = method.needs.replicated
             self.hides_own_gradient = isinstance(method, HostAllReduce)
-        if self.enabled and not (model and model.had_empty_round):
+        is_short = model is not None and model.had_empty_round
+        self.is_resting = is_short and not (is_sampled(self.count) or rounds % PERIOD == PERIOD - 1)
+        if self.enabled and not is_short:
             self.poll()
         self.publish(methodcaller("on_reduction"), "on_reduction")
 

@@ -155,11 +155,12 @@ class StepWindows(Subscriber):
         if self._reductions == self.sampler.count or engine is None:
             return
         self._reductions = self.sampler.count
-        is_whole = weight.step is not None and weight.step.is_whole
-        if is_whole or (weight.nodes, weight.shares) != (self._nodes, self._shares):
-            self._restart()
-        self._byte_counts.add(self._bytes_sent())
-        self._has_untuned_step |= engine.tuner.awaits_review
+        if not self.sampler.is_resting:
+            is_whole = weight.step is not None and weight.step.is_whole
+            if is_whole or (weight.nodes, weight.shares) != (self._nodes, self._shares):
+                self._restart()
+            self._byte_counts.add(self._bytes_sent())
+            self._has_untuned_step |= engine.tuner.awaits_review
         measured = self._timer.step()
         (weight.timers.add if self._timer.is_timing else weight.timers.discard)(self._timer)
         if not measured:

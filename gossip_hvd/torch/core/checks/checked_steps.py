@@ -49,20 +49,22 @@ class CheckedSteps:
         self._start: Sample | None = None
         self._trained = seen.parameters.exchanged
         self._has_own_gradient = False
+        self._is_unread = False  # whether nobody wants any tensor of this step
         self._blocks: SelectedBlocks | None = None  # of this rank's own gradient
         seen.sampler.read_weights = weakly(self._weights)
 
     def begins(self) -> None:
         """Backward has its first gradient; from now on the program's hooks may change weights."""
-        if self._sampler.may_want(Values.WEIGHTS) and not self._sampler.count:
+        if not self._sampler.count and self._sampler.may_want(Values.WEIGHTS):
             with self._sampler.reading(Values.WEIGHTS):
                 self._start = self._weights()
 
     def spans_all_ranks(self) -> None:
         """The host library will average the gradients of the pass that begins."""
-        with self._sampler.reading(Values.BLOCKS):
-            is_due = self._sampler.will_want(Values.BLOCKS)
-            self._blocks = self._new_blocks() if is_due else None
+        self._blocks = None
+        if not self.seen.model.had_empty_round and self._sampler.will_want(Values.BLOCKS):
+            with self._sampler.reading(Values.BLOCKS):
+                self._blocks = self._new_blocks()
 
     def leaving_for_host(self, parameters: Iterable[torch.Tensor]) -> None:
         """The host library is about to overwrite these gradients with the mean of all ranks."""
@@ -82,6 +84,9 @@ class CheckedSteps:
             sampler.backward_ended(blocked_by)
         start, self._start = self._start, None
         before, self._trained = self._trained, self._parameters.exchanged
+        self._is_unread = before is self._trained and not (self._probe or sampler.may_read_tensors)
+        if self._is_unread:
+            return
         with sampler.reading(Values.WEIGHTS):
             if sampler.wants(Values.WEIGHTS) and not self._shadows.following:
                 sampler.weighed(start or self._weights())
@@ -132,6 +137,8 @@ class CheckedSteps:
 
     def reduced(self) -> None:
         """The gradients are those that the program gets."""
+        if self._is_unread:
+            return
         if not self._has_own_gradient:
             self._sample_gradient()
         elif self._probe is not None:
@@ -151,6 +158,8 @@ class CheckedSteps:
             with sampler.reading(Values.HYPERPARAMETERS):
                 reading = Reading(self._rates(), self._details)
         sampler.stepping(reading)
+        if self._is_unread:
+            return
         with self._sampler.reading(Values.STEP):
             if self._due() is not None:
                 self._select("used", (p.grad for p in self._probed))

@@ -12,7 +12,7 @@ from gossip_hvd.torch.core.checks.observers import TorchCheck
 class Masks(TorchCheck):
     """Forbids gossip for a pruned model: nodes would choose their next masks differently."""
 
-    topic, guards_gossip = "masks", True
+    topic, guards_gossip, may_rest = "masks", True, True
 
     def start(self) -> bool:  # noqa: D102
         return self.sampler.chooses_method and not self.sampler.rank

@@ -50,7 +50,7 @@ def replicate(parameters: Iterable[torch.Tensor]) -> None:
 class GradientMarks(TorchCheck):
     """Marks the parameters that get gradients beside those of a distributed optimizer."""
 
-    topic = "gradient marks"
+    topic, may_rest = "gradient marks", True
 
     def start(self) -> bool:
         """A merge needs the marks, also if the checks are off."""

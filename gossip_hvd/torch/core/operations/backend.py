@@ -13,7 +13,7 @@ import torch
 
 from gossip_hvd import messages
 from gossip_hvd.collectives import counting
-from gossip_hvd.failures.waits import Facts, waiting
+from gossip_hvd.failures.waits import Facts, LazyFacts, waiting
 from gossip_hvd.job import session
 
 SPIN = 1e-2
@@ -122,18 +122,21 @@ def watched(handle: Any, facts: Callable[[], Facts]) -> Any:
 
     Args:
         handle: a ``Pending``, or the backend's.
-        facts: says who waits for whom; called only if there is something to wait for.
+        facts: says who waits for whom; the watchdog's thread calls it if the wait gets long.
     """
-    if not (isinstance(handle, Pending) or horovod.poll(handle)):
-        wait_until_done(handle, facts())
-    return result_of(handle)
+    if isinstance(handle, Pending):
+        return handle.synchronize()
+    wait_until_done(handle, facts)
+    return horovod.synchronize(handle)
 
 
-def wait_until_done(handle: Any, facts: Facts, spin: float = SPIN) -> None:
+def wait_until_done(handle: Any, facts: Callable[[], Facts], spin: float = SPIN) -> None:
     """Wait under the watchdog until the operation with this handle of the backend is complete."""
     began, poll = time.monotonic(), horovod.poll
+    if poll(handle):
+        return
     spin, pause_part = _polling(session.current().world.local_size, spin)
-    with waiting(facts) as wait:
+    with waiting(LazyFacts(facts)) as wait:
         while not poll(handle):
             wait.check()
             waited = time.monotonic() - began

@@ -121,7 +121,7 @@ class HorovodOperation(Pending):
             if horovod.poll(handle):
                 return
         with timed_if_world(self._call.process_set):
-            wait_until_done(handle, self._facts(), spin=LONG_SPIN)
+            wait_until_done(handle, self._facts, spin=LONG_SPIN)
 
     def _without_result(self) -> Any:
         """Return the result of the repeated operation, or raise Horovod's error, once."""

@@ -167,6 +167,8 @@ class AveragedGradients:
         self.grown = False
         for _, parameter in members:
             key, gradient = id(parameter), parameter.grad
+            if gradient is None:
+                continue
             self._left[key] = weakref.ref(gradient)
             if key in self.absent:
                 self.absent.remove(key)

@@ -126,7 +126,7 @@ class NodeReduction:
         self._process_set = reducers.process_set  # of the present reduction
         self._host: HostAllReduce | None = None  # by which that spans all ranks
         self._host_wait, self._following = HostWait(), False
-        self._arguments = options.arithmetic
+        self._arguments, self._sums = options.arithmetic, options.op == hvd.Sum
         self._has_own_compressor = (
             is_own_compressor(options.compression) and reducers.world_size > 1
         )
@@ -138,8 +138,7 @@ class NodeReduction:
         self._complete = False  # whether what is in ``grad`` has been reduced
         self.passes = options.backward_passes_per_step
         self._listener = weakref.ref(listener)  # it keeps this
-        self._bundles = bundles_of(named, options.groups, self._bundle_bytes(named), reducers.cuts)
-        self._bundle_of = {id(p): b for b in self._bundles for _, p in b.members}
+        self._use(bundles_of(named, options.groups, self._bundle_bytes(named), reducers.cuts))
         self._unhooked = [p for _, p in named]
         self.hooked: dict[int, Any] = {}
         self.weighing: dict[int, Any] = {}
@@ -153,6 +152,13 @@ class NodeReduction:
         self._ends_last = reducers.sharded  # whether PyTorch ends a reduction of its own before
         self.hook_new()
         reducers.weight.hooked.add(self)
+
+    def _use(self, bundles: list[Bundle]) -> None:
+        """Reduce these bundles from now on."""
+        self._bundles = bundles
+        self._bundle_of = {id(p): bundle for bundle in bundles for _, p in bundle.members}
+        self._members = [member for bundle in bundles for member in bundle.members]
+        self._parameters = [p for _, p in self._members]
 
     def _bundle_bytes(self, named: Sequence[Named]) -> int:
         """Return about how many bytes of gradients one operation reduces."""
@@ -176,10 +182,8 @@ class NodeReduction:
 
     def _bundle_again(self) -> None:
         """Cut bundles for the present ranks; nodes of other sizes have had other ones."""
-        named = [member for bundle in self._bundles for member in bundle.members]
-        cuts = () if self._host else self._reducers.cuts
-        self._bundles = bundles_of(named, self.options.groups, self._bundle_bytes(named), cuts)
-        self._bundle_of = {id(p): b for b in self._bundles for _, p in b.members}
+        named, cuts = self._members, () if self._host else self._reducers.cuts
+        self._use(bundles_of(named, self.options.groups, self._bundle_bytes(named), cuts))
 
     def forget_kinds(self) -> None:
         """Ask again which gradients are sparse: the ranks that reduce may know different ones."""
@@ -190,23 +194,21 @@ class NodeReduction:
 
     def add(self, named: Sequence[Named]) -> None:
         """Reduce the gradients of these parameters too, from now on."""
-        for entry in named:
-            bundle = Bundle([entry], sharded=is_dtensor(entry[1]))
-            self._bundles.append(bundle)
-            self._bundle_of[id(entry[1])] = bundle
-            self._unhooked.append(entry[1])
+        self._use(self._bundles + [Bundle([one], sharded=is_dtensor(one[1])) for one in named])
+        self._unhooked += [p for _, p in named]
         self.hook_new()
 
     def hook_new(self) -> None:
         """Hook parameters that want gradients and have no hook yet; cheap to call often."""
-        new = {id(p): p for p in self._unhooked if p.requires_grad}
-        if self._process_set is not None and not self.options.sparse_as_dense:
-            self._unknown.update(key for key, p in new.items() if not is_dtensor(p))
-        for key, p in new.items():
-            self.hooked[key] = compat.after_accumulating(p, weakly(self._on_gradient))
+        for p in self._unhooked:
+            if p.requires_grad and id(p) not in self.hooked:
+                self.hooked[id(p)] = compat.after_accumulating(p, weakly(self._on_gradient))
+                may_be_sparse = not (self.options.sparse_as_dense or is_dtensor(p))
+                if may_be_sparse and self._process_set is not None:
+                    self._unknown.add(id(p))
         if self._reducers.scales() and len(self.weighing) < len(self.hooked):
             self._reducers.refuse_weights()
-            for _, p in (member for bundle in self._bundles for member in bundle.members):
+            for p in self._parameters:
                 if p.requires_grad and id(p) not in self.weighing and not is_dtensor(p):
                     self.weighing[id(p)] = Weighing(p, self._reducers.scale, self._averaged.weighed)
         self._unhooked = [p for p in self._unhooked if id(p) not in self.hooked]
@@ -218,7 +220,7 @@ class NodeReduction:
         self._final.drop(ids)
         for bundle in self._bundles:
             bundle.members = [(n, p) for n, p in bundle.members if id(p) not in ids]
-        self._bundles = [bundle for bundle in self._bundles if bundle.members]
+        self._use([bundle for bundle in self._bundles if bundle.members])
         self._unhooked = [p for p in self._unhooked if id(p) not in ids]
         self._unknown -= ids
         for hooks in (self.hooked, self.weighing):
@@ -258,12 +260,9 @@ class NodeReduction:
         elif self._averaged.any:
             self._average_replaced(in_node=again)
 
-    def _parameters(self) -> Iterator[torch.Tensor]:
-        return (p for bundle in self._bundles for _, p in bundle.members)
-
     def _notice_privacy(self) -> bool:
         """Return ``is_private``; a script may call Opacus after it has wrapped its optimizer."""
-        if not self.is_private and privacy.are_private(self._parameters()):
+        if not self.is_private and privacy.are_private(self._parameters):
             self.is_private = True
             self._reducers.keep_exact(privacy.CAUSE)
         return self.is_private
@@ -286,10 +285,9 @@ class NodeReduction:
 
     def follow(self) -> None:
         """Take part in one reduction without data: with gradients of zero."""
-        for bundle in self._bundles:
-            for _, parameter in bundle.members:
-                if parameter.requires_grad:
-                    parameter.grad = self._zeros(parameter)
+        for parameter in self._parameters:
+            if parameter.requires_grad:
+                parameter.grad = self._zeros(parameter)
         self._done_passes, self._following = self.passes - 1, True
         try:
             self._at_end_of_backward()
@@ -433,7 +431,7 @@ class NodeReduction:
         if self._host and self._bundles:
             self._host_wait.start(self._bundles[0].members[0][1].device)
         self.hook_new()
-        changed = self._final.learn([one for bundle in self._bundles for one in bundle.members])
+        changed = self._final.learn(self._members)
         asked = self._ask_kinds()
         self._launch_rest(but=self._unknown)
         if (listener := self._listener()) is not None:
@@ -463,8 +461,7 @@ class NodeReduction:
         """Begin again in their own dtype the gradients that leave the range of fp16 on any rank."""
         sent = [
             (name, p)
-            for bundle in self._bundles
-            for name, p in bundle.members
+            for name, p in self._members
             if p.requires_grad and is_wider_than_fp16(p) and p.numel() and id(p) not in self._sparse
         ]
         if not sent or self._is_joined_in_horovod:
@@ -497,11 +494,11 @@ class NodeReduction:
         Those computed from averaged ones are equal in the node, and stay as they are. It is no
         further round: other nodes count what ``_reduce`` does.
         """
-        members = [*self._parameters()]
+        members = self._parameters
         replaced = self._averaged.replaced(members)
         if replaced and self._has_all_reduced:
             self._reducers.average_replaced(members)
-            self._leave([member for bundle in self._bundles for member in bundle.members])
+            self._leave(self._members)
             return
         is_due = (replaced and self.options.op == hvd.Average) or self._averaged.grown
         if not (in_node and is_due and self._averages_in_node):
@@ -545,8 +542,7 @@ class NodeReduction:
         """
         if not self._unknown or self._is_joined_in_horovod:
             return None
-        members = [entry for bundle in self._bundles for entry in bundle.members]
-        asked = [(n, p) for n, p in members if p.requires_grad and id(p) in self._unknown]
+        asked = [(n, p) for n, p in self._members if p.requires_grad and id(p) in self._unknown]
         if not asked:
             return None
         known = {key: sparse.DENSE + dims for key, dims in self._sparse.items()}
@@ -758,13 +754,13 @@ class NodeReduction:
 
     def _finish(self, launched: Launched) -> None:
         self._collect(launched)
-        if self.options.op == hvd.Sum:
+        if self._sums:
             self._reduced |= {id(p): p.grad for _, p in launched.members}
 
     def _leave(self, members: Sequence[Named]) -> None:
         """Remember the averaged gradients, to tell them from those that the program sets."""
-        if self._averages_in_node or self._has_all_reduced:
-            self._averaged.leave(member for member in members if member[1].grad is not None)
+        if self._has_all_reduced or self._averages_in_node:
+            self._averaged.leave(members)
 
     @property
     def _averages_in_node(self) -> bool:

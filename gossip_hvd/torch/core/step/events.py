@@ -167,7 +167,7 @@ class Training:
         model = self.model
         model.engine.record.mark("reduce")
         self.shadows.skip(UNUSED)
-        if not self.shadows.following and (others := _undecided()):
+        if Shadows.any_led and not self.shadows.following and (others := _undecided()):
             others[min(others)].shadows.word(LATER)
         # Horovod's ``join`` stands in for a rank in a reduction over all ranks, not in a rebuild.
         if not model.spans_all_ranks or self.parameters.changed:
@@ -186,7 +186,8 @@ class Training:
         """The node has averaged its gradients."""
         if self._early and self._early.is_holding:
             self.model.ready(self._early.release(), self._early)
-        self.model.end_of_backward()
+        if self._early or not self.model.had_empty_round:
+            self.model.end_of_backward()
         if self._early:
             self._early.end(self.model.engine.unsent_bytes)
         if self.parameters.resting:

@@ -12,7 +12,7 @@ reduction before the others have confirmed that they know (see ``joining``).
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 
@@ -43,7 +43,10 @@ class Shadows:
         pending: whether the leader has yet to say what became of the last gradient.
         heard: that word, if it came while this rank listened for that of any optimizer.
         copying: whether the leader's state is being loaded, and not one of the program.
+        any_led: whether any model of this process has ever had a leader.
     """
+
+    any_led: ClassVar[bool] = False
 
     def __init__(
         self, model: Model, parameters: TrainedParameters, optimizer: WrappedOptimizer
@@ -67,9 +70,7 @@ class Shadows:
         """
         current = self._model.session
         ranks = current.node_ranks
-        if not self.following and not current.operations.shadowed(step, ranks):
-            return
-        if len(ranks) == 1:
+        if len(ranks) == 1 or not (self.following or current.operations.shadowed(step, ranks)):
             return
         mine = torch.tensor([self.following], device="cpu")
         out = _begin("allgather", mine, self._name, _node())
@@ -77,6 +78,7 @@ class Shadows:
         busy = [rank for rank, gone in zip(ranks, joined, strict=True) if not gone]
         before, self.leader = self.leader, busy[0] if busy else None
         if self.leader is not None:
+            Shadows.any_led = True
             rates = [float(group.get("lr") or 0.0) for group in self._optimizer.groups]
             first, *rates = self._told([float(overdue), *rates], self._name)
             self.overdue = bool(first)
