@@ -328,7 +328,7 @@ def test_every_message_is_given_by_one_module() -> None:
 
 
 def test_only_a_model_assigns_its_attributes() -> None:
-    """A feature keeps its state in a ``StepListener``; other facts are arguments of ``Model``."""
+    """A feature keeps its own state; other facts are arguments of ``Model``."""
     own = Path("adapter/model.py")
 
     def assigned(path: Path, owner: str) -> dict[str, int]:

@@ -7,10 +7,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.model import START_CHECK, Model
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import run_all_pending
-from gossip_hvd.adapter.step_listeners import StartCheck
 from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.progress import Steps
@@ -146,7 +145,7 @@ class Gossip:
         model.run(model.engine.discard())
         set_state(model.engine, saved)
         model.engine.replicas.suspect()
-        model.listeners.remove(StartCheck)
+        model.at_next_reduction.pop(START_CHECK, None)
         if model.options.limit and not model.present_method.needs.replicated:
             self.average_parameters()  # The first step also merges the optimizers' states.
             model.engine.tuner.end_gossip()

@@ -1,8 +1,10 @@
 """Turns the events of one model's training steps into rounds, for all frameworks.
 
 An adapter reports the events of a step: ``ready``, ``reduced``, ``before_step``, ``after_step``.
-The engine says what follows from each, and a ``RoundDriver`` waits until that is done. Other
-features hear of the events through a ``StepListener``.
+The engine says what follows from each, and ``Model.run`` waits until that is done.
+
+An operation that was interrupted, by Ctrl-C for example, is continued before the next one. One that
+has raised has left the replicas half mixed, so every later operation is refused.
 """
 
 from __future__ import annotations
@@ -13,20 +15,15 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 from gossip_hvd import messages
+from gossip_hvd.adapter.broadcasts import Broadcasts
+from gossip_hvd.adapter.checks.one_model import MergedWeights, forget_merges
 from gossip_hvd.adapter.effects import COMPRESSORS, Arguments
 from gossip_hvd.adapter.engine_factory import EngineFactory, GossipSupport
 from gossip_hvd.adapter.first_meeting import FirstMeeting, is_broadcast_announced
+from gossip_hvd.adapter.first_rounds import FirstRounds
 from gossip_hvd.adapter.host_reduction import HostReduction
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.round_driver import RoundDriver
 from gossip_hvd.adapter.skipped_steps import SkippedSteps
-from gossip_hvd.adapter.step_listeners import (
-    FirstRoundsReport,
-    JobListener,
-    LastMerge,
-    ReplicaDrift,
-    StepListeners,
-)
 from gossip_hvd.advice import name_of
 from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.buffer.layout import Layout
@@ -34,19 +31,30 @@ from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flights.backward import Source
-from gossip_hvd.engine.progress import Operation, Steps
+from gossip_hvd.engine.progress import Operation, Steps, drive
 from gossip_hvd.engine.saving.state import begin_at
 from gossip_hvd.errors import BrokenOffError, ConfigError
+from gossip_hvd.failures.children import in_child
+from gossip_hvd.failures.interrupts import put_off
+from gossip_hvd.failures.waits import while_waiting
 from gossip_hvd.job.context import Session
+from gossip_hvd.job.first_lines import tell_first_rounds
 from gossip_hvd.job.session import shut_down_first_at_exit
 from gossip_hvd.methods import AllReduce, Method
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.methods.recipes import BASELINE
+from gossip_hvd.observe.waits import with_waits_marked
+from gossip_hvd.profiling import drive_in_ranges
+from gossip_hvd.terminal.status import status_of
 from gossip_hvd.transport.recorder import Recorder
 from gossip_hvd.tuning.config import ALL_REDUCES, LOSSY, ruled_out_by_default
 from gossip_hvd.tuning.messages import NO_METHOD
 
 _counter = itertools.count()
+
+START_CHECK = "start check"
+"""In ``Model.at_next_reduction``: compares the round at which the machines begin. A training loop
+or a restore removes it, after it has made sure that they begin alike."""
 
 WITHOUT_STEP = 32
 """Rounds without a step after which it is said that weights only change in steps."""
@@ -90,9 +98,10 @@ class Model:
         spans_all_ranks: whether every reduction is one of Horovod over all ranks, which its
             ``join`` serves.
         factory: builds its engines.
-        driver: waits for their operations.
+        is_waiting: whether a thread is waiting for an operation of the engine.
         host: says which reductions the host library makes over all ranks.
-        listeners: the features that follow its steps.
+        at_next_reduction: functions by name, each of which is called once and may raise.
+        last_merge: the weights after it, which the end of the job compares; else None.
         first_meeting: lets a broadcast take the first round back.
         skipped: rounds that have run without a step since the last step.
         had_empty_round: whether the last reduction was the host library's, and its round was only
@@ -103,7 +112,12 @@ class Model:
 
     _built: Engine | None = None
     _skipped_steps: SkippedSteps | None = None
-    had_empty_round = ended = False
+    _first_rounds: FirstRounds | None = None  # until rank 0 has told their bytes
+    _error: BaseException | None = None  # what has ended an operation half-way
+    _interrupted: Operation | None = None
+    _aside: Operation | None = None  # see ``overdue_aside``
+    last_merge: MergedWeights | None = None
+    had_empty_round = ended = is_waiting = False
     earlier_layouts: Sequence[Layout] = ()
 
     def __init__(
@@ -136,9 +150,9 @@ class Model:
             sharded=sharded,
             corrected_model=self.number if self.corrects_lr else None,
         )
-        self.driver = RoundDriver(self._record)
         self.host, self._compression = HostReduction(), arguments.compression
-        self.listeners = StepListeners(LastMerge(), JobListener(), ReplicaDrift(merging))
+        self.merging, self._broadcasts = merging, current.service(Broadcasts)
+        self.at_next_reduction: dict[str, Callable[[Model], None]] = {}
         self.first_meeting = FirstMeeting(keeps=current.world.rank == 0, steps_later=steps_later)
         shut_down_first_at_exit()
         current.watch.activity.add_recorder(self._record)
@@ -171,12 +185,7 @@ class Model:
     @property
     def broken(self) -> bool:
         """Whether a round has failed half-way, so that no other round can run."""
-        return self.driver.error is not None
-
-    @property
-    def merging(self) -> str:
-        """The call that averages the replicas, which warnings advise."""
-        return self.listeners[ReplicaDrift].merging
+        return self._error is not None
 
     @property
     def present_method(self) -> Method:
@@ -313,7 +322,7 @@ class Model:
             self._skipped_steps = SkippedSteps(self, self.callbacks.allows_background_round)
         if not (self.session.world.rank or self.engine.alone):
             if not self.options.is_auto_method:  # That reports the times of its steps instead.
-                self.listeners.add(FirstRoundsReport())
+                self._first_rounds = FirstRounds()
             self.factory.warn_of_options(layout, delegated=self.delegated)
 
     def _limit_choice(self) -> None:
@@ -352,15 +361,25 @@ class Model:
         self._without_waiting(self.engine.end_of_backward)
 
     def _without_waiting(self, call: Callable[[], None]) -> None:
-        if not (self.delegated or self.ended):
-            self.driver.call_if_idle(call)
+        if self.delegated or not self._is_idle:
+            return  # The round is run, or refused, when it is due.
+        with put_off():
+            try:
+                call()
+            except BaseException as error:
+                self._fail(error)
+                raise
 
     def reduced(self) -> None:
         """The node has averaged its gradients: one more round is pending."""
         self._record.mark("reduced")
         self._weight.require_same_batch()
-        for listener in self.listeners:
-            listener.reduced(self)
+        forget_merges()  # The replicas may differ again, and no broadcast can be undone.
+        self._broadcasts.replaced_by = None
+        if status := status_of(self.session):
+            status.count_step(self.number)
+        while self.at_next_reduction:
+            self.at_next_reduction.pop(next(iter(self.at_next_reduction)))(self)
         engine, host = self.engine, self.host
         if self.delegated or engine.alone:
             engine.membership.reduced_alone()
@@ -369,7 +388,7 @@ class Model:
             self.count_step()
         host.count_bytes(engine, compresses=self._compression == "fp16")
         by_host = host.current is not None
-        is_plain = by_host and self.driver.is_idle and not self.ended and self._record.heard is None
+        is_plain = by_host and self._is_idle and self._record.heard is None
         self.had_empty_round = is_plain and engine.count_empty_round()
         if not self.had_empty_round:
             shares, data_rank = self._weight.shares, self.session.roster.data_rank_of
@@ -390,8 +409,7 @@ class Model:
         vote.reads.here = has_read
         if not vote.is_due(number):
             return None
-        steps = vote.run(number, find_flags)
-        self.driver.run(self.engine, steps, self.session.world.rank)
+        self._run_in_turn(vote.run(number, find_flags))
         return vote.found
 
     def before_step(self, *, closure: bool = False) -> None:
@@ -457,7 +475,7 @@ class Model:
 
     def run_overdue(self, *, surely_skipped: bool = False) -> bool:
         """Run the round of a step that the program has skipped; returns whether one ran."""
-        if self.driver.aside:
+        if self._aside:
             self.run(iter(()))
         elif self.had_empty_round and not (self.engine.lr_correction or self.engine.in_step):
             return False
@@ -486,18 +504,25 @@ class Model:
         correction = self.engine.lr_correction
         if correction and correction.lags and not (self.broken or self.ended):
             steps = self.engine.membership.guard(correction.end_steps(), lambda: iter(()))
-            self.driver.wait_for(Operation(steps))
+            self._wait_for(Operation(steps))
 
     def overdue_aside(self) -> AbstractContextManager[None]:
         """Within it, the round of a skipped step runs while this rank waits for other things.
 
         A rank in ``join`` cannot know whether others run it before their next reduction or after.
         """
-        if self.broken or self.driver.interrupted or not self.engine.overdue:
+        if self.broken or self._interrupted or not self.engine.overdue:
             return nullcontext()
         self.count_step()
         self._keep_weights()
-        return self.driver.run_aside(self.engine.after_step())
+        self._aside = Operation(self.engine.after_step())
+        return while_waiting(self._poll_aside)
+
+    def _poll_aside(self) -> None:
+        if (operation := self._aside) is not None:
+            self._aside = None  # The operation may wait itself, which calls this again.
+            self._wait_for(operation, polls=1)
+            self._aside = operation
 
     def run_pending(self) -> None:
         """Run all due rounds before this rank waits for all ranks, since some may wait for them."""
@@ -545,7 +570,7 @@ class Model:
 
     def break_off(self, why: str) -> None:
         """Raise BrokenOffError now and in every later round: the weights fit no other node's."""
-        self.driver.fail(BrokenOffError(why))
+        self._fail(BrokenOffError(why))
         self.run(iter(()))
 
     def _skipped_step(self) -> AbstractContextManager[None]:
@@ -558,6 +583,8 @@ class Model:
     def _keep_weights(self) -> None:
         if self.callbacks.keeps_weights():
             self.engine.defer()
+
+    # Waiting for the engine's operations --------------------------------------------------------
 
     def run(self, steps: Steps) -> None:
         """Run an operation to its end, after one that was interrupted.
@@ -574,8 +601,60 @@ class Model:
             )
         self.reclaim()
         self.callbacks.before_rounds()
-        number = self.engine.number
-        self.driver.run(self.engine, steps, self.session.world.rank)
-        for listener in self.listeners:
-            listener.after_rounds(self, has_advanced=self.engine.number > number)
+        engine, current = self.engine, self.session
+        number = engine.number
+        self._run_in_turn(steps)
+        if current.observation is not None:
+            current.observation.ran(engine)
+        if engine.number > number and self.present_method.needs.drifts:
+            current.replicas.mark_apart(self.merging)
+        if self._first_rounds is not None:
+            sentence = self._first_rounds.sentence(engine, len(current.watch.activity.recorders))
+            if sentence and not self.skipped:
+                tell_first_rounds(sentence)
+                self._first_rounds = None
         self.callbacks.after_rounds()
+
+    @property
+    def _is_idle(self) -> bool:
+        """Whether the job runs, no operation has failed, and none is unfinished."""
+        is_unfinished = self._interrupted or self._aside
+        return self._error is None and not (is_unfinished or self.ended or in_child())
+
+    def _run_in_turn(self, steps: Steps) -> None:
+        """Run an operation to its end, after an earlier one that is unfinished."""
+        if self._error is not None:
+            raise BrokenOffError(
+                f"rank {self.session.world.rank}: a round of {self.key!r} failed before "
+                f"({self._error}), and cannot be finished: replicas no longer fit together. "
+                "Restore a checkpoint in a new job, or end this one."
+            ) from self._error
+        engine = self.engine
+        steps = engine.membership.guard(steps)
+        if self._record.heard is not None:
+            steps = with_waits_marked(steps, self._record)
+        earlier = self._interrupted or self._aside
+        self._interrupted = self._aside = None
+        self._record.mark("enter")
+        if earlier is not None:
+            self._wait_for(earlier)
+        self._wait_for(Operation(steps))
+        self._record.mark("leave", number=engine.number)
+
+    def _wait_for(self, operation: Operation, polls: int | None = None) -> None:
+        """Poll an operation until it ends, or at most ``polls`` times."""
+        was_waiting, self.is_waiting = self.is_waiting, True
+        try:
+            drive_in_ranges(drive, itertools.islice(operation, polls))
+        except BaseException as error:
+            if operation.failed:
+                self._fail(error)
+            elif not operation.over:
+                self._interrupted = operation
+            raise
+        finally:
+            self.is_waiting = was_waiting
+
+    def _fail(self, error: BaseException) -> None:
+        """Refuse all further operations because of this error."""
+        self._error, self._record.broken = error, True

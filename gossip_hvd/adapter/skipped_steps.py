@@ -80,7 +80,7 @@ class SkippedSteps:
             return
         engine = model.engine
         number = engine.reductions
-        if model.driver.is_waiting:
+        if model.is_waiting:
             self._tell_awaited(number, now)
         if now - self._awaited_at > 2 * IN_OTHER_CALL:  # A restore may have set the count back.
             self._awaited = -1
@@ -88,7 +88,7 @@ class SkippedSteps:
             self._place = None
             return
         with self._lock:
-            if not engine.in_step and model.driver.is_waiting and engine.defers:
+            if not engine.in_step and model.is_waiting and engine.defers:
                 self._report_blocked(engine)  # The program is running the round itself.
             elif engine.overdue and self._is_blocked(now):
                 self.engaged = True
@@ -135,7 +135,7 @@ class SkippedSteps:
         frame = frame_of_thread(self._session.terminator.thread)
         models = (one._model() for one in self._watch.listeners if isinstance(one, SkippedSteps))
         module = frame.f_globals.get("__name__", "") if frame else ""
-        busy = module.startswith(BACKWARD) or any(one and one.driver.is_waiting for one in models)
+        busy = module.startswith(BACKWARD) or any(one and one.is_waiting for one in models)
         undecided = self._session.terminator.agreement.undecided
         if frame is None or busy or undecided or not self._allowed():
             self._place = None

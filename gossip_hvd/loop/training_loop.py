@@ -26,9 +26,9 @@ from typing import Any
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.furthest import compare_progress, send_state
+from gossip_hvd.adapter.model import START_CHECK
 from gossip_hvd.adapter.registry import collect_dropped_models, everywhere, run_all_pending, running
 from gossip_hvd.adapter.replaced_weights import recover_own_weights
-from gossip_hvd.adapter.step_listeners import StartCheck
 from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.checkpoint.format import Format
 from gossip_hvd.checkpoint.serializer import StateSerializer
@@ -152,7 +152,7 @@ class TrainingLoop:
         self._commits.sync(self._begin_together)
         current.collectives.gather_anew()
         for adapter in running():
-            adapter.model.listeners.remove(StartCheck)
+            adapter.model.at_next_reduction.pop(START_CHECK, None)
         if self.has_joined:
             messages.show(
                 f"this machine has joined the running job at step {self.step}, with the model and "
@@ -168,7 +168,9 @@ class TrainingLoop:
         with self._session.patient():  # A large state takes long on a slow link.
             self._session.collectives.with_same_ranks(self._compare_starts)
             # A restore of this library may resume replicas that differ, and ends that check.
-            if any(self.gather(any(StartCheck in one.model.listeners for one in running()))):
+            if any(
+                self.gather(any(START_CHECK in one.model.at_next_reduction for one in running()))
+            ):
                 self._state.equalize()
 
     def _compare_starts(self, ranks: Gatherer) -> None:

@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 from rows import ROWS, simulation
 
+from gossip_hvd.adapter.broadcasts import Broadcasts
 from gossip_hvd.adapter.first_meeting import FirstMeeting
 from gossip_hvd.adapter.host_reduction import HostReduction
 from gossip_hvd.adapter.model import Callbacks, Model
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.round_driver import RoundDriver
-from gossip_hvd.adapter.step_listeners import StepListeners
+from gossip_hvd.batches.sample_weight import SampleWeight
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flights.flight import Flight
 from gossip_hvd.engine.progress import CallerProgress, Steps
@@ -85,7 +85,8 @@ class Program(Model):
     def __init__(self, engine: Engine, others: list[Steps], log: list[str]) -> None:
         self._built, self.method, self._others, self._log = engine, engine.method, others, log
         self._record, self.skipped = engine.ctx.record, 0
-        self.listeners, self.driver = StepListeners(), RoundDriver(self._record)
+        self.at_next_reduction, self.delegated = {}, False
+        self._weight, self._broadcasts = SampleWeight(), Broadcasts()
         self.callbacks, self.host = Callbacks(), HostReduction()
         self._compression = "none"
         self.first_meeting, self.options = FirstMeeting(keeps=False), EngineOptions()
@@ -95,7 +96,7 @@ class Program(Model):
             "roster": SimpleNamespace(data_rank_of=int),
             "services": {},
         }
-        self.session = SimpleNamespace(delegates=lambda _: False, terminator=terminator, **equal)
+        self.session = SimpleNamespace(terminator=terminator, **equal)
 
     def _keep_weights(self) -> None:
         self._log.append("aside")

@@ -6,13 +6,14 @@ that is infinite from the start, such as a mask before a softmax, may stay so.
 
 from __future__ import annotations
 
+from functools import partial
+
 import numpy as np
 
 from gossip_hvd.adapter.checks.check import Check
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.sampling.sampler import PERIOD, Values
 from gossip_hvd.adapter.sampling.samples import Sample
-from gossip_hvd.adapter.step_listeners import StepListener
 from gossip_hvd.errors import NotFiniteError
 
 
@@ -40,19 +41,13 @@ class FiniteWeights(Check):
             return
         bad = {name for name, row in rows.items() if np.isnan(row).any()}
         if (bad := bad | infinite - self._infinite) and (model := self.sampler.model()):
-            model.listeners.add(_Refusal(min(bad)))
+            model.at_next_reduction[self.topic] = partial(_refuse, min(bad))
 
 
-class _Refusal(StepListener):
-    """Raises in the step itself, since an error of a check only ends that check."""
-
-    def __init__(self, name: str) -> None:
-        self._name = name
-
-    def reduced(self, model: Model) -> None:
-        model.listeners.remove(_Refusal)
-        raise NotFiniteError(
-            f"rank {model.session.world.rank}, round {model.engine.number}: values of "
-            f"{self._name!r} are not finite (NaN or infinite). Look at the data, the loss and the "
-            "learning rate; nan_policy='ignore' does not look."
-        )
+def _refuse(name: str, model: Model) -> None:
+    """Raise in the step itself, since an error of a check only ends that check."""
+    raise NotFiniteError(
+        f"rank {model.session.world.rank}, round {model.engine.number}: values of "
+        f"{name!r} are not finite (NaN or infinite). Look at the data, the loss and the "
+        "learning rate; nan_policy='ignore' does not look."
+    )

@@ -20,7 +20,6 @@ from gossip_hvd import messages
 from gossip_hvd.adapter.checks.one_model import MergedWeights
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.registry import running
-from gossip_hvd.adapter.step_listeners import LastMerge
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.weights.edits import PRECISION, VALUES, places_in, sample_of
 from gossip_hvd.settings import setting
@@ -53,7 +52,7 @@ def checking_merge(model: Model, *, exact: bool) -> Iterator[None]:
         for adapter in running():
             if adapter.model is model:
                 merged = MergedWeights(model.number, place, adapter.trained_weights())
-                model.listeners[LastMerge].weights = merged
+                model.last_merge = merged
 
 
 @contextmanager

@@ -11,11 +11,11 @@ import math
 from collections.abc import Sequence
 from functools import partial
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 
 from gossip_hvd.adapter.skip_rate import SkipRate
-from gossip_hvd.adapter.step_listeners import StepListener
 from gossip_hvd.adapter.variables.framework import DENSE
 from gossip_hvd.adapter.variables.training import VariablesTraining
 from gossip_hvd.tensorflow.keras.nesting import nested
@@ -25,7 +25,7 @@ APPLYING = {"apply", "apply_gradients", "_backend_apply_gradients", "_internal_a
 """The methods in which an optimizer has all gradients, and may leave its step out."""
 
 
-class _SkippingOptimizer(StepListener):
+class _SkippingOptimizer:
     """What a model keeps from one step to the next.
 
     Attributes:
@@ -47,6 +47,9 @@ class _SkippingOptimizer(StepListener):
         self._skips.reduced(engine, gossips=found is not None, counts=not self.is_bad)
 
 
+_skipping: WeakKeyDictionary[VariablesTraining, _SkippingOptimizer] = WeakKeyDictionary()
+
+
 def with_shared_overflow(
     optimizer: Any, gradients: Sequence[Any], variables: Sequence[Any]
 ) -> list[Any]:
@@ -55,10 +58,7 @@ def with_shared_overflow(
     may_gossip = training.active and training.model.options.is_auto_method
     if not (gradients and may_gossip and _may_skip(optimizer)):
         return [*gradients]
-    listeners, framework = training.model.listeners, training.framework
-    if _SkippingOptimizer not in listeners:
-        listeners.add(_SkippingOptimizer())
-    skipping = listeners[_SkippingOptimizer]
+    skipping, framework = _skipping.setdefault(training, _SkippingOptimizer()), training.framework
     dense = dict(enumerate(map(partial(framework.of_kind, DENSE), gradients, variables)))
     bad = sum(1 - ops.cast(_is_finite(one), "float32") for one in dense.values())
     iterations = nested(optimizer)[-1].iterations

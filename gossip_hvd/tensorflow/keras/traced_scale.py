@@ -13,9 +13,9 @@ import keras
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.step_listeners import StepListener
 from gossip_hvd.tensorflow.keras.backend import framework
 
+TOPIC = "constant loss scale"
 CONSTANT_SCALE = (
     "a tf.function has traced optimizer.scale_loss before the optimizer was built, and is not "
     "traced again. So it keeps the initial loss scale, and the gradients are wrong once that scale "
@@ -23,11 +23,8 @@ CONSTANT_SCALE = (
 )
 
 
-class _ConstantScaleWarning(StepListener):
-    def reduced(self, model: Model) -> None:
-        """Warn, since a step runs and no second trace has removed this listener."""
-        model.listeners.remove(_ConstantScaleWarning)
-        messages.warn(f"constant loss scale: {model.number}", CONSTANT_SCALE, where="job")
+def _warn(model: Model) -> None:
+    messages.warn(f"{TOPIC}: {model.number}", CONSTANT_SCALE, where="job")
 
 
 def needs_second_trace(optimizer: Any) -> bool:
@@ -40,8 +37,8 @@ def note_scaled_loss(optimizer: Any) -> None:
     is_dynamic = isinstance(optimizer, keras.optimizers.LossScaleOptimizer)
     if not (is_dynamic and framework().tracing() and hasattr(optimizer, "gossip")):
         return
-    listeners = optimizer._gossip_adapter.model.listeners
+    due = optimizer._gossip_adapter.model.at_next_reduction
     if optimizer.built:
-        listeners.remove(_ConstantScaleWarning)
+        due.pop(TOPIC, None)
     else:
-        listeners.add(_ConstantScaleWarning())
+        due[TOPIC] = _warn

@@ -13,9 +13,9 @@ from torch.nn.modules.batchnorm import _BatchNorm
 from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd import messages
+from gossip_hvd.adapter.model import START_CHECK
 from gossip_hvd.adapter.options import choose, for_same_batch, recipe_from_environment, specified
 from gossip_hvd.adapter.registry import collect_dropped_models, everywhere, running
-from gossip_hvd.adapter.step_listeners import StartCheck
 from gossip_hvd.advice import advise_for_run
 from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.batches.speeds import is_under_run, wants_same_batch
@@ -213,7 +213,9 @@ class Attached(TorchGossip):
 
     def _check_start(self, first: FirstWeights) -> None:
         self._first_weights = weakref.ref(first)
-        self._model.listeners.add(StartCheck(first.require_same_step))
+        self._model.at_next_reduction[START_CHECK] = lambda model: first.require_same_step(
+            model.engine.number
+        )
         self._model.first_meeting.forget()  # The weights begin alike, so nothing is taken back.
 
     def steps(self, stop: int, start: int = 0, **state: Any) -> Steps:

@@ -9,7 +9,6 @@ from rank import Rank
 from ranks import Job, on_ranks
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.adapter.step_listeners import StartCheck, StepListener
 from gossip_hvd.errors import CheckpointError, ConfigError
 
 pytestmark = pytest.mark.slow
@@ -29,25 +28,14 @@ def step(weights, optimizer, *, skipped: bool = False) -> None:
 
 
 @on_ranks([Job(2)])
-def test_listeners_hear_a_step_in_their_order(me: Rank) -> None:
+def test_a_function_for_the_next_reduction_is_called_once_before_its_round(me: Rank) -> None:
     heard = []
-
-    class Counting(StepListener):
-        def reduced(self, model):
-            heard.append("reduced")
-
-        def after_rounds(self, model, *, has_advanced):
-            if has_advanced:
-                heard.append("round")
-
     weights, optimizer = made(me.rank, timing="blocking")
-    listeners = optimizer.gossip._model.listeners
-    listeners.add(StartCheck(heard.append))
-    listeners.add(Counting())
+    model = optimizer.gossip._model
+    model.at_next_reduction["test"] = lambda model: heard.append(model.engine.number)
     step(weights, optimizer)
     step(weights, optimizer)
-    assert heard == [0, *["reduced", "round"] * 2]
-    assert StartCheck not in listeners
+    assert (heard, model.engine.number) == ([0], 2)
 
 
 @on_ranks([Job(2)])

@@ -23,8 +23,8 @@ import torch
 from gossip_hvd import messages
 from gossip_hvd.adapter.buffers import is_statistic, warn_of_unlike
 from gossip_hvd.adapter.local_parameters import listed
+from gossip_hvd.adapter.model import START_CHECK
 from gossip_hvd.adapter.registry import collect_dropped_models, running
-from gossip_hvd.adapter.step_listeners import StartCheck
 from gossip_hvd.checkpoint import job
 from gossip_hvd.checkpoint.content import Content
 from gossip_hvd.checkpoint.directories import located
@@ -205,7 +205,7 @@ def restore(
     party, found, state, merged = loaded
     rounds = {}
     for name, gossip in gossips.items():
-        gossip._model.listeners.remove(StartCheck)
+        gossip._model.at_next_reduction.pop(START_CHECK, None)
         if merged:
             gossip.begin_at(state["gossip"].get(name, 0))
         else:
@@ -244,7 +244,7 @@ def _from_running_job(
 
     joins.join(lambda: [parts.collect()], load)
     for gossip in gossips.values():
-        gossip._model.listeners.remove(StartCheck)
+        gossip._model.at_next_reduction.pop(START_CHECK, None)
     extra, name = rest
     return Restored(directory / name, extra, True, {n: one.round for n, one in gossips.items()})
 

@@ -13,8 +13,8 @@ import torch
 from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
 
+from gossip_hvd.adapter.model import START_CHECK
 from gossip_hvd.adapter.registry import running
-from gossip_hvd.adapter.step_listeners import StartCheck
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.environment import several_ranks
@@ -129,7 +129,7 @@ def _follow_checkpoints(accelerator: Any, optimizer: Any, file: str) -> None:
             model = one.gossip._model
             number = int(path.read_text()) if path.is_file() else 0  # Plain DDP writes none.
             # Other machines may have no checkpoint to load. They are compared when training begins.
-            (model if StartCheck in model.listeners else one.gossip).begin_at(number)
+            (model if START_CHECK in model.at_next_reduction else one.gossip).begin_at(number)
 
     accelerator.register_save_state_pre_hook(save)
     accelerator.register_load_state_pre_hook(load)
