@@ -33,7 +33,7 @@ class Gossip:
     @property
     def method(self) -> Method:
         """How the nodes train together; with ``method="auto"``, what the job has chosen."""
-        return self._model.present_method
+        return self._model.method
 
     @property
     def choice(self) -> MeasuredChoice | None:
@@ -146,7 +146,7 @@ class Gossip:
         set_state(model.engine, saved)
         model.engine.replicas.suspect()
         model.at_next_reduction.pop(START_CHECK, None)
-        if model.options.limit and not model.present_method.needs.replicated:
+        if model.options.limit and not model.method.needs.replicated:
             self.average_parameters()  # The first step also merges the optimizers' states.
             model.engine.tuner.end_gossip()
 

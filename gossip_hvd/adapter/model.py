@@ -83,7 +83,7 @@ class Model:
 
     Args:
         current: the running session.
-        method: how the nodes train together.
+        method: becomes ``base_method``.
         options: how the engine runs the method.
         arguments: what else the program has given, such as Horovod's arguments.
         callbacks: of the adapter.
@@ -92,6 +92,8 @@ class Model:
         steps_later: whether the weights are updated after the round, as with a gradient tape.
 
     Attributes:
+        base_method: the method that the program has named, or else the gossip that the job may
+            choose. It tells what an adapter must be ready for.
         number: counts the models of this process.
         key: prefix of operations' names; equal on all ranks, and different for every model.
         delegated: whether Horovod itself averages the gradients of all ranks, and no round runs.
@@ -132,7 +134,7 @@ class Model:
         sharded: bool = False,
         steps_later: bool = False,
     ) -> None:
-        self.session, self.method, self.options = current, method, options
+        self.session, self.base_method, self.options = current, method, options
         self.callbacks, self.sharded, self.steps_later = callbacks, sharded, steps_later
         self.number, self.skipped = next(_counter), 0
         self.delegated = current.delegates(method)
@@ -188,10 +190,10 @@ class Model:
         return self._error is not None
 
     @property
-    def present_method(self) -> Method:
-        """The method that runs now: with ``method="auto"`` an all-reduce, or else ``method``."""
+    def method(self) -> Method:
+        """The method that runs now."""
         if not self.options.is_auto_method:
-            return self.method
+            return self.base_method
         return AllReduce() if self._built is None else self._built.method
 
     @property
@@ -202,17 +204,17 @@ class Model:
     @property
     def uses_host(self) -> bool:
         """Whether the host library averages the next gradients over all ranks, for ``"auto"``."""
-        return self.host.chosen(self.present_method) is not None
+        return self.host.chosen(self.method) is not None
 
     @property
     def may_all_reduce(self) -> bool:
         """Whether the method is an all-reduce, or may change to one."""
-        return self.method.needs.replicated or self.options.is_auto_method
+        return self.base_method.needs.replicated or self.options.is_auto_method
 
     @property
     def may_gossip(self) -> bool:
         """Whether its rounds may ever leave the nodes with different weights."""
-        needs, is_alone = self.method.needs, self.session.roster.stays_alone
+        needs, is_alone = self.base_method.needs, self.session.roster.stays_alone
         return needs.exchanges and not (needs.replicated or is_alone or self.options.forbids_gossip)
 
     @property
@@ -223,7 +225,7 @@ class Model:
             self.steps_later and options.is_auto_method
         )  # a tape
         is_alone = self.session.roster.stays_alone
-        return self.method.needs.has_local_steps and not (is_alone or never_gossips)
+        return self.base_method.needs.has_local_steps and not (is_alone or never_gossips)
 
     @property
     def corrects_lr(self) -> bool:
@@ -234,7 +236,7 @@ class Model:
     def watches_lr(self) -> bool:
         """Whether the job is to be told of short steps; an outer optimizer lengthens them."""
         is_open = self.options.lr_correction is None
-        return self.has_local_steps and is_open and not self.method.anchored
+        return self.has_local_steps and is_open and not self.base_method.anchored
 
     def cannot_correct_lr(self, optimizer: str, cause: str) -> None:
         """Warn that ``lr_correction`` has no effect with the optimizer of this name."""
@@ -263,7 +265,7 @@ class Model:
     def slots(self) -> tuple[str, ...]:
         """The names of the arrays that the method exchanges or reads, weights first."""
         gradients = [GRADIENTS] if self.may_all_reduce else []
-        of_method = WEIGHTS, *self.method.writes, *self.method.reads, *gradients
+        of_method = WEIGHTS, *self.base_method.writes, *self.base_method.reads, *gradients
         return tuple(dict.fromkeys((*of_method, *self.options.drift_rules.slots)))
 
     def gradient_scale(self, *, summed: bool) -> float:
@@ -272,8 +274,8 @@ class Model:
         if self.delegated or self.uses_host:
             return 1.0
         # A sum counts ranks by itself, and every method takes the mean over nodes.
-        of_sum = len(cluster.nodes) if self.method.needs.exchanges else 1.0
-        if cluster.shares and not self.present_method.needs.replicated:  # Rounds weigh the sites.
+        of_sum = len(cluster.nodes) if self.base_method.needs.exchanges else 1.0
+        if cluster.shares and not self.method.needs.replicated:  # Rounds weigh the sites.
             return of_sum / cluster.gradient_scale(self.session.node) if summed else 1.0
         return of_sum if summed else cluster.gradient_scale(self.session.node)
 
@@ -317,7 +319,7 @@ class Model:
         if before is not None:
             self.engine.resume(before)
             return
-        self.host.follow(self.present_method)
+        self.host.follow(self.method)
         if self.callbacks.allows_background_round is not None:
             self._skipped_steps = SkippedSteps(self, self.callbacks.allows_background_round)
         if not (self.session.world.rank or self.engine.alone):
@@ -399,7 +401,7 @@ class Model:
                 self.run(steps)
         if (device := engine.device) is not None:
             device.reduced()
-        host.follow(self.present_method)
+        host.follow(self.method)
 
     def vote_on_gradients(
         self, number: int, find_flags: Callable[[], Array], *, has_read: bool
@@ -555,7 +557,7 @@ class Model:
     def end_merging_loop(self) -> None:
         """Let the default all-reduce again, after the loop's last merge; all ranks must call."""
         self.factory.permit.close()
-        if self.options.limit and not self.present_method.needs.replicated:
+        if self.options.limit and not self.method.needs.replicated:
             self.drain()
             self.engine.tuner.end_gossip()
 
@@ -606,7 +608,7 @@ class Model:
         self._run_in_turn(steps)
         if current.observation is not None:
             current.observation.ran(engine)
-        if engine.number > number and self.present_method.needs.drifts:
+        if engine.number > number and self.method.needs.drifts:
             current.replicas.mark_apart(self.merging)
         if self._first_rounds is not None:
             sentence = self._first_rounds.sentence(engine, len(current.watch.activity.recorders))

@@ -133,8 +133,7 @@ class EngineOptions:
         drift_rules: those that ``drift_correction`` has with the optimizer; see ``for_optimizer``.
         is_auto_recipe: whether the program has asked for ``recipe="auto"``; no option by itself.
         auto_segments: whether that recipe may give all segments one peer; no option either.
-        is_auto_method: whether the job chooses its method. The job's method is then the gossip to
-            which ``method="auto"`` may change, and the engine's is the one that runs.
+        is_auto_method: whether the job chooses its method.
         limit: what limits that choice: ``DEFAULT`` forbids gossip, and ``BASELINE`` any change.
         needs_permit: whether the default may gossip all the same; see ``gossip_permit.py``.
         given: which of ``timing``, ``wire_dtype`` and ``segments`` the program gives, for advice.

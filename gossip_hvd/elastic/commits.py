@@ -282,6 +282,6 @@ class Joining(Commits):
             found["the number of shards"] = str(len(node))
         for i, model in enumerate(models):
             of = f" (optimizer {i + 1})" if i else ""
-            found[f"method{of}"], found[f"options{of}"] = str(model.method), str(model.options)
+            found[f"method{of}"], found[f"options{of}"] = str(model.base_method), str(model.options)
             found[f"the trained parameters{of}"] = fingerprint(model.engine.layout)
         return found

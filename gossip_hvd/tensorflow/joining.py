@@ -93,7 +93,7 @@ def _end_following(training: VariablesTraining, last: int) -> None:
     """
     model, optimizer = training.model, training.optimizer()
     model.engine.replicas.suspect()  # A loss scaler may have missed the last steps.
-    if model.spans_all_ranks or model.present_method.needs.replicated:
+    if model.spans_all_ranks or model.method.needs.replicated:
         training.drain()
         state = [] if optimizer is None else optimizer._state_to_merge().variables
         copy_from_rank([*training.named.values(), *state], last, "join")

@@ -83,7 +83,7 @@ class Program(Model):
     """A model whose engine takes turns with those of the other node."""
 
     def __init__(self, engine: Engine, others: list[Steps], log: list[str]) -> None:
-        self._built, self.method, self._others, self._log = engine, engine.method, others, log
+        self._built, self.base_method, self._others, self._log = engine, engine.method, others, log
         self._record, self.skipped = engine.ctx.record, 0
         self.at_next_reduction, self.delegated = {}, False
         self._weight, self._broadcasts = SampleWeight(), Broadcasts()

@@ -153,9 +153,9 @@ class StepSampler:
     """
 
     def __init__(self, model: Model) -> None:
-        session, needs = model.session, model.method.needs
+        session, needs = model.session, model.base_method.needs
         assert session.reports is not None
-        self.session, self.method, self.number = session, model.method, model.number
+        self.session, self.method, self.number = session, model.base_method, model.number
         self.model, self._reports = weakref.ref(model), session.reports
         self.exchanges = needs.exchanges and not (model.delegated or session.roster.stays_alone)
         self.gossips, self.is_sharded = self.exchanges and not needs.replicated, model.sharded
@@ -306,7 +306,7 @@ class StepSampler:
         self.count, self.total, self.rounds = self.count + 1, self.total + 1, rounds
         model = self.model()
         if self.chooses_method and model is not None:
-            method = model.present_method
+            method = model.method
             self.may_have_averaged = self.all_reduces or method.needs.replicated
             self.all_reduces = method.needs.replicated
             self.hides_own_gradient = isinstance(method, HostAllReduce)

@@ -47,7 +47,7 @@ class HostRoutes:
         """Begin this step's reduction, unless it has begun; return the position of its route."""
         model = self._model
         last = int(model.host.offers_fp16)
-        if host := model.host.begin(model.present_method):
+        if host := model.host.begin(model.method):
             return last if host.fp16 else EXACT
         return last + 1
 

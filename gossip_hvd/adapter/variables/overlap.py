@@ -35,7 +35,7 @@ def can_overlap(model: Model) -> bool:
     layout = model.engine.layout
     later = sum(field.nbytes for field in layout.fields[buckets_of(layout)[0].stop :])
     is_large = layout.nbytes >= MIN_BUCKET and 2 * later >= MIN_BUCKET
-    return is_large and model.options.may_overlap(model.method)
+    return is_large and model.options.may_overlap(model.base_method)
 
 
 class UpdateRule(NamedTuple):
@@ -101,7 +101,7 @@ class BucketSource:
     @property
     def is_active(self) -> bool:
         """Whether the next round exchanges what the buckets hold."""
-        return self.slot in self._model.present_method.writes and not self.is_left_to_host
+        return self.slot in self._model.method.writes and not self.is_left_to_host
 
     @property
     def is_left_to_host(self) -> bool:

@@ -378,7 +378,7 @@ class VariablesTraining:
         if self._changes_method:
             averaged = self._all_reduce_if_chosen(averaged, packs, waited, shortcut)
         elif self._acts_before:
-            slots = self._used if self.model.method.hooks else (GRADIENTS,)
+            slots = self._used if self.model.base_method.hooks else (GRADIENTS,)
             given = averaged if GRADIENTS in self._used else {}
             changed = self._run(slots, self._before_step, rate, given)
             averaged = {**averaged, **changed}
@@ -502,7 +502,7 @@ class VariablesTraining:
         """Return whether this library all-reduces them; if Horovod has, run the empty round now."""
         model = self.model
         self.average_wait.end_in_graph()
-        self._has_all_reduced = model.present_method.needs.replicated
+        self._has_all_reduced = model.method.needs.replicated
         self._was_by_host = model.host.current is not None
         if not self._was_by_host:
             return self._has_all_reduced
@@ -621,7 +621,7 @@ class VariablesTraining:
     @property
     def _acts_before(self) -> bool:
         """Whether the method does something between the backward pass and the local step."""
-        return self.active and (bool(self.model.method.hooks) or GRADIENTS in self._used)
+        return self.active and (bool(self.model.base_method.hooks) or GRADIENTS in self._used)
 
     @property
     def _runs_rounds(self) -> bool:
@@ -636,7 +636,7 @@ class VariablesTraining:
     @property
     def _used(self) -> tuple[str, ...]:
         """The names of the arrays that the method's rounds read or write."""
-        return tuple(dict.fromkeys((*self.model.method.writes, *self.model.method.reads)))
+        return tuple(dict.fromkeys((*self.model.base_method.writes, *self.model.base_method.reads)))
 
 
 def _why_no_mean(training: Callable[[], VariablesTraining | None]) -> str:

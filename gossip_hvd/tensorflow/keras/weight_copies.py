@@ -97,7 +97,7 @@ def refuse_overwriting(optimizer: Any, training: VariablesTraining) -> None:
         name = next((type(one).__name__ for one in nested(optimizer) if _overwrites(one)), "")
         factory.set_facts(replace(factory.facts, overwriter=name or factory.facts.overwriter))
         return
-    method = training.model.method
+    method = training.model.base_method
     for one in nested(optimizer):
         if _overwrites(one):
             raise ConfigError(
@@ -117,7 +117,7 @@ def refuse_overwriting(optimizer: Any, training: VariablesTraining) -> None:
 
 def needs_its_weights_kept(training: VariablesTraining) -> bool:
     """Whether nodes agree only over several rounds, each going on from the one before."""
-    nodes, method = training.model.session.roster.most_nodes, training.model.method
+    nodes, method = training.model.session.roster.most_nodes, training.model.base_method
     timing = of_method(training.model.options.timing)
     ends_with_the_mean = nodes == 2 and method.averages_a_pair and timing == "atc"
     if ends_with_the_mean and training.optimizer() is not None:  # A tape mixes before the step.

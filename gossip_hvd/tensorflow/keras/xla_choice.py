@@ -82,7 +82,7 @@ def save_choice(model: Any, config: MutableMapping[str, Any]) -> None:
 
 def would_overlap(model: Any, training: VariablesTraining, rule: UpdateRule) -> bool:
     """Return whether anything travels during an uncompiled backward; equal on all ranks."""
-    current, method = training.model.session, training.model.method
+    current, method = training.model.session, training.model.base_method
     if rule.blocked_by or _is_one_bucket(model):
         return False
     if max(current.cluster.node_sizes) > 1 or (training.model.delegated and current.world.size > 1):

@@ -92,7 +92,7 @@ def _end_following(training: Training, last_of_node: int, last: int) -> None:
         model.engine.replicas.suspect()  # A loss scaler may have missed the last steps.
         model.drain()
         training.shadows.part(last_of_node)
-    is_all_reduce = model.present_method.needs.replicated and len(model.session.cluster.nodes) > 1
+    is_all_reduce = model.method.needs.replicated and len(model.session.cluster.nodes) > 1
     if is_all_reduce or model.spans_all_ranks:
         training.shadows.renew_world(last, global_process_set)
     training.reduction.forget_kinds()

@@ -142,7 +142,7 @@ class DdpReduction(NodeReduction):
         mine = [p.grad is not None and not self._following for p in members]  # Zeros are unused.
         used = torch.tensor(mine, dtype=torch.int32, device="cpu")
         model, name = self._model, f"{self._reducers.prefix}.used"
-        everywhere = model.present_method.needs.replicated and not model.session.roster.stays_alone
+        everywhere = model.method.needs.replicated and not model.session.roster.stays_alone
         everywhere &= not model.delegated  # Then the process set has all ranks.
         handle = None
         if everywhere and not self._following:  # It travels beside the last gradients.

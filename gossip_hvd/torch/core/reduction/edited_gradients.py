@@ -36,7 +36,7 @@ class EditedGradients:
         self._versions, self._is_first_step = None, False
         if noted is None or noted == _versions_of(parameters):
             return False
-        current, all_reduces = model.session, model.present_method.needs.replicated
+        current, all_reduces = model.session, model.method.needs.replicated
         if is_short and (current.world.size if all_reduces else len(current.node_ranks)) > 1:
             messages.warn(
                 f"edited before the average: {model.number}",

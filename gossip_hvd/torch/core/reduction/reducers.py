@@ -49,7 +49,7 @@ def _first_names_of_buckets(model: Model) -> set[str]:
     finished one from leaving until backward has finished the other too.
     """
     layout = model.engine.layout
-    if model.batch_bytes or model.method.needs.replicated or not is_worth_predicting(layout):
+    if model.batch_bytes or model.base_method.needs.replicated or not is_worth_predicting(layout):
         return set()
     has_one_peer = len(model.engine.cluster.nodes) == 2
     buckets = layout.buckets(bucket_bytes(layout.nbytes), joins_segments=has_one_peer)
@@ -89,7 +89,9 @@ class Reducers:
         if model.delegated:
             self._ranks = range(session.world.size)
             self.process_set = horovod.global_process_set
-        self.overlaps = model.options.may_overlap(model.method) and not session.roster.stays_alone
+        self.overlaps = (
+            model.options.may_overlap(model.base_method) and not session.roster.stays_alone
+        )
         may_cut = model.options.is_auto_recipe and self.overlaps and self.process_set is None
         self.cuts = _first_names_of_buckets(model) if may_cut else set()
         self.prefix, self.calls = model.key, Calls(f"{model.key} gradients")
@@ -97,13 +99,13 @@ class Reducers:
 
     def begin(self) -> HostAllReduce | None:
         """Begin a reduction or one of its passes; return its method if it spans all ranks."""
-        return self._model.host.begin(self._model.present_method)
+        return self._model.host.begin(self._model.method)
 
     @property
     def all_reduces_between_nodes(self) -> bool:
         """Whether the next round gives all nodes one gradient, beyond ``process_set``."""
         model = self._model
-        return model.present_method.needs.replicated and not (model.delegated or model.engine.alone)
+        return model.method.needs.replicated and not (model.delegated or model.engine.alone)
 
     def average_replaced(self, parameters: Sequence[torch.Tensor]) -> None:
         """Average over all ranks those gradients that differ between them; all must call."""

@@ -80,7 +80,7 @@ def _warn_of_uneven_nodes(model: Model) -> None:
     Their gradients are scaled by their sizes, which has no effect on optimizers that divide by the
     size of the gradient. With sites, and with all-reduce, every rank counts the same.
     """
-    cluster, method = model.session.cluster, model.method
+    cluster, method = model.session.cluster, model.base_method
     if len(set(cluster.node_sizes)) > 1 and not cluster.shares and not method.needs.replicated:
         ranks = [len(node) for node in cluster.nodes]
         model.object_to_gossip(

@@ -175,7 +175,7 @@ class Training:
         # Before the wait for the node: a rank that trains other parameters sends other gradients.
         self.parameters.rebuild()
         self._reducers.calls.begun += 1
-        if model.method.needs_loss and not (self.parameters.resting or model.spans_all_ranks):
+        if model.base_method.needs_loss and not (self.parameters.resting or model.spans_all_ranks):
             self.loss.begin()
 
     def waited_for_host(self, seconds: float | DeviceStep) -> None:
@@ -214,9 +214,9 @@ class Training:
             self._synchronize()
         self._script.take_back()
         # The learning rates may have changed since backward.
-        rates = self._rates() if model.method.needs_rate else []
+        rates = self._rates() if model.base_method.needs_rate else []
         if not (model.engine.alone or self.shadows.following):
-            mistakes.refuse_late_changes(model.method, self._rates_before, rates)
+            mistakes.refuse_late_changes(model.base_method, self._rates_before, rates)
         if rates:
             model.engine.learn(rates)
         self._rates_before = []
@@ -261,7 +261,7 @@ class Training:
         self._corrected_rates.restore_after_error()
         if self.model.engine.step_failed():
             self.model.break_off(
-                f"optimizer.step() raised after method {self.model.method.name!r} had prepared the "
+                f"optimizer.step() raised after method {self.model.base_method.name!r} had prepared the "
                 "weights for it"
             )
 
@@ -312,7 +312,7 @@ class Training:
             self._checked.after_closure()
             if self._early:
                 self._early.before_step()
-            if self.model.method.needs.lead and not self.parameters.resting:
+            if self.model.base_method.needs.lead and not self.parameters.resting:
                 self.model.engine.before_update()
                 self.parameters.share()
             self._corrected_rates.apply()
@@ -330,7 +330,7 @@ class Training:
         groups = self.optimizer.groups
         if any(group.get("lr") is None for group in groups):
             raise ConfigError(
-                f"method {self.model.method.name!r} computes with the learning rate, and this "
+                f"method {self.model.base_method.name!r} computes with the learning rate, and this "
                 f"{self.optimizer.kind.__name__} has none (lr=None): give it one, or use a "
                 "method that needs none, such as 'crossover'."
             )
@@ -350,10 +350,10 @@ class Training:
 
     def _inform_engine(self) -> None:
         """Of what the method needs for its round, and of weights that the program has loaded."""
-        if self.model.method.needs_rate:
+        if self.model.base_method.needs_rate:
             self._rates_before = self._rates()
             self.model.engine.learn(self._rates_before)
-        if self.model.method.needs_loss:
+        if self.model.base_method.needs_loss:
             self._hear_loss()
         self.parameters.notice_load()
 
@@ -365,7 +365,7 @@ class Training:
             engine.loss = loss
 
     def _refuse_wrong_step(self, closure: Closure | None) -> None:
-        mistakes.refuse_nesting(self.model.method, closure=closure is not None)
+        mistakes.refuse_nesting(self.model.base_method, closure=closure is not None)
         mistakes.refuse_unknown(self.optimizer.groups, self.parameters.known)
         if len(self.parameters.known) > len(self.parameters.names):
             trained = {id(p) for one in trainings(running()) for p in one.parameters.names}
@@ -416,7 +416,7 @@ class Training:
         optimizer.attach(
             self._steps, self._after_load, attributes, self.model.number, on_parameters
         )
-        if self.model.method.needs.lead:
+        if self.model.base_method.needs.lead:
             optimizer.after_update(self._after_update)
         if self.model.corrects_lr:  # Added last, so that it is first after a step.
             rates = self._corrected_rates

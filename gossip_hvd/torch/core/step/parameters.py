@@ -130,14 +130,14 @@ class TrainedParameters:
         model, by_name = self._model, self._laid_out()
         names, copies = [field.name for field in layout.fields], self.copies.of(by_name)
         tensors = [copies[n].tensor if n in copies else by_name[n] for n in names]
-        if len(model.session.cluster.nodes) > 1 and model.method.needs.drifts:
+        if len(model.session.cluster.nodes) > 1 and model.base_method.needs.drifts:
             require_apart(names, [*map(self._part, tensors, tensors)])
         held = (layout, tensors, model.slots, self._optimizer.history)
         sent = [copies[n] for n in names if n in copies]
         memory = (
             MemoryWithCopies(*held, sent)
             if sent
-            else memory_for(model.method, *held, self._part, self._node)
+            else memory_for(model.base_method, *held, self._part, self._node)
         )
         if not self._is_built:
             check_memory(model, memory, [*by_name.values()], self._optimizer.itself)
@@ -149,9 +149,13 @@ class TrainedParameters:
         self.of_fields = [copies[n].parameter if n in copies else by_name[n] for n in names]
         self._gradients: ReadyGradients | None = None
         self._predictions: ReadyGradients | None = None
-        if model.may_all_reduce and model.options.may_overlap(model.method) and not self._is_idle:
+        if (
+            model.may_all_reduce
+            and model.options.may_overlap(model.base_method)
+            and not self._is_idle
+        ):
             self._gradients = ReadyGradients(memory, self.of_fields)
-        if overlaps and not model.method.needs.replicated:
+        if overlaps and not model.base_method.needs.replicated:
             self._predictions = found = predictions_for(self._optimizer, memory, self.of_fields)
             model.engine.tuner.overlaps_only_if_auto = self._optimizer.kind not in PREDICTED
             if found and model.corrects_lr:
@@ -173,14 +177,14 @@ class TrainedParameters:
     @property
     def _overlaps(self) -> bool:
         """Whether the method, its timing and the optimizer let rounds start during backward."""
-        method, timing = self._model.method, self._model.options.timing
+        method, timing = self._model.base_method, self._model.options.timing
         unable = why_it_blocks(method) or why_unpredicted(self._optimizer.kind, timing, method)
         return timing in (BACKWARD, AUTO) and not (unable or self._is_idle)
 
     @property
     def early(self) -> ReadyGradients | None:
         """What the next round sends during backward; None if it sends nothing."""
-        method = self._model.present_method
+        method = self._model.method
         if isinstance(method, HostAllReduce):
             return None
         is_mean = GRADIENTS in method.writes

@@ -50,7 +50,11 @@ class Projections:
 
     def after_step(self, names: Names) -> None:
         """It has stepped, and nothing is mixed yet."""
-        if not self._model.had_empty_round and self._watching and self._model.method.needs.drifts:
+        if (
+            not self._model.had_empty_round
+            and self._watching
+            and self._model.base_method.needs.drifts
+        ):
             self._rows.after_step(names)
             for rows in (
                 self._rows.kept_by_optimizer if self._model.engine.number >= FIRST_STEPS else ()
