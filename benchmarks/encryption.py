@@ -16,10 +16,10 @@ from contextlib import ExitStack, closing
 
 import numpy as np
 
-from gossip_hvd.transport.sockets.channel import Tls
-from gossip_hvd.transport.sockets.connect import BULK_STREAMS, Mesh
-from gossip_hvd.transport.sockets.secret import new_secret, tls_of
-from gossip_hvd.transport.sockets.server import Server
+from gossip_hvd.anywhere.sockets.channel import Tls
+from gossip_hvd.anywhere.sockets.connect import BULK_STREAMS, Mesh
+from gossip_hvd.anywhere.sockets.secret import new_secret, tls_of
+from gossip_hvd.anywhere.sockets.server import Server
 
 MESSAGE = 1 << 22
 

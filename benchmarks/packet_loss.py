@@ -20,8 +20,8 @@ import numpy as np
 
 from benchmarks.testbed import Testbed, TestbedError, exit_on_sigterm
 from benchmarks.testbed.__main__ import fraction
+from gossip_hvd.anywhere.sockets.connect import connect_all, listen
 from gossip_hvd.transport import packet_loss
-from gossip_hvd.transport.sockets.connect import connect_all, listen
 from gossip_hvd.transport.tcp import congestion_control
 
 PORT, JOB, CHANNEL = 29500, 1, 4

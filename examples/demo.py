@@ -29,8 +29,8 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
 
-from gossip_hvd.rendezvous.launching.attended import Attended
-from gossip_hvd.rendezvous.launching.hosts import MPIRUN
+from gossip_hvd.anywhere.rendezvous.launching.attended import Attended
+from gossip_hvd.anywhere.rendezvous.launching.hosts import MPIRUN
 
 EXAMPLE = Path(__file__).with_name(sys.argv[1] if sys.argv[1:] else "torch_digits.py")
 PLOT = Path(__file__).resolve().parents[1] / "build" / "demo.png"

@@ -9,7 +9,9 @@ from collections.abc import Sequence
 from io import TextIOWrapper
 
 from gossip_hvd import __version__
-from gossip_hvd.commands import (
+from gossip_hvd.errors import GossipError
+from gossip_hvd.tools.bare_job import launched
+from gossip_hvd.tools.commands import (
     Command,
     bench,
     info,
@@ -24,8 +26,6 @@ from gossip_hvd.commands import (
     status,
     stop,
 )
-from gossip_hvd.errors import GossipError
-from gossip_hvd.job.bare import launched
 
 COMMANDS: tuple[Command, ...] = (
     run,

@@ -224,7 +224,7 @@ def test_only_one_kind_of_session_knows_that_nodes_may_be_lost() -> None:
         and str(file_of(one.module)).startswith("elastic/")
         and not str(path).startswith(("elastic/", "commands/"))
     }
-    assert outside == {("adapter/start.py", "gossip_hvd.elastic.session")}
+    assert outside == {("adapter/start.py", "gossip_hvd.anywhere.elastic.session")}
 
 
 def loaded_by(statement: str) -> set[str]:

@@ -14,9 +14,9 @@ import gossip_hvd
 from gossip_hvd import minimum_versions
 from gossip_hvd.buffer.numpy_compat import cast_into, reshaped_view
 from gossip_hvd.cli import main
-from gossip_hvd.commands import info
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.tools.commands import info
 
 OLD = [
     ("numpy", "1.22.4"),

@@ -13,9 +13,7 @@ import pytest
 
 from gossip_hvd import __version__
 from gossip_hvd.cli import main
-from gossip_hvd.commands.arguments import megabytes, milliseconds
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job.bare import launched
 from gossip_hvd.job.environment import refuse_other_launchers
 from gossip_hvd.quantities import (
     bits_per_second,
@@ -26,6 +24,8 @@ from gossip_hvd.quantities import (
     seconds,
 )
 from gossip_hvd.settings import PREFIX, VARIABLES, compared, given, refuse_unknown, setting
+from gossip_hvd.tools.bare_job import launched
+from gossip_hvd.tools.commands.arguments import megabytes, milliseconds
 
 
 @pytest.mark.parametrize(

@@ -157,43 +157,43 @@ FAULTS = {
     ),
     # In the checks, and in what is known of the optimizer.
     "samples-become-rare": Fault(
-        "adapter/sampling/gathering.py",
+        "auto/sampling/gathering.py",
         "PERIOD if sampler.chooses_method else RAREST",
         "RAREST",
         "adapters/torch/test_torch_auto_checks.py",
     ),
     "samples-restart-at-join": Fault(
-        "adapter/sampling/gathering.py",
+        "auto/sampling/gathering.py",
         "(sampler.rounds + 1) % period",
         "sampler.count % period",
         "adapters/torch/test_torch_auto_checks.py",
     ),
     "host-steps-are-sampled": Fault(
-        "adapter/sampling/gathering.py",
+        "auto/sampling/gathering.py",
         " or sampler.hides_own_gradient:",
         ":",
         "adapters/torch/test_torch_auto_checks.py",
     ),
     "old-samples-hide-skew": Fault(
-        "adapter/checks/data_skew.py",
+        "auto/guards/data_skew.py",
         "Limits(10, 0.1, 4.5)",
         "Limits(WINDOW, 0.1, 4.5)",
         "adapters/shared/test_data_skew.py",
     ),
     "verdict-ignores-other-checks": Fault(
-        "adapter/checks/data_skew.py",
+        "auto/guards/data_skew.py",
         "found.is_shuffled and not others_object",
         "found.is_shuffled",
         "adapters/torch/test_torch_auto_checks.py",
     ),
     "rare-rows-retire": Fault(
-        "adapter/checks/rare_rows.py",
+        "auto/guards/rare_rows.py",
         "self.is_undecided or is_time",
         "self.is_undecided",
         "adapters/torch/test_torch_auto_checks.py",
     ),
     "failed-check-allows-gossip": Fault(
-        "adapter/sampling/sampler.py",
+        "auto/sampling/sampler.py",
         "if subscriber.guards_gossip and self.chooses_method",
         "if not subscriber.guards_gossip and self.chooses_method",
         "adapters/torch/test_torch_auto_checks.py",
@@ -266,7 +266,7 @@ FAULTS = {
         "adapters/torch/test_torch_auto_habits.py",
     ),
     "skipped-steps-go-unnoticed": Fault(
-        "adapter/skip_rate.py",
+        "auto/guards/skip_rate.py",
         "EXCESS = 3",
         "EXCESS = 300",
         "adapters/torch/test_torch_auto_habits.py",
@@ -297,19 +297,19 @@ FAULTS = {
     ),
     # In the tuner.
     "every-trial-wins": Fault(
-        "tuning/policy.py",
+        "auto/policy.py",
         "if _has_won(tried, state, estimates) and _may_keep",
         "if _may_keep",
         "tuning/test_policy.py engine/test_auto_method.py",
     ),
     "findings-are-not-obeyed": Fault(
-        "tuning/policy.py",
+        "auto/policy.py",
         "state = _obey_evidence(state, review, estimates)",
         "pass",
         "tuning/test_policy.py engine/test_auto_method.py",
     ),
     "alarm-is-not-heard": Fault(
-        "engine/autotune/tuner.py",
+        "auto/tuner.py",
         "return has_news",
         "return False",
         "engine/test_auto_method.py",

@@ -22,8 +22,8 @@ from benchmarks.churn.plot import plot
 from benchmarks.churn.summary import summarize
 from benchmarks.race.saving import add_save
 from benchmarks.testbed import Sites, Testbed, exit_on_sigterm, site_sizes
-from gossip_hvd.rendezvous.launching.launch import INCOMPLETE
-from gossip_hvd.transport.sockets.secret import new_secret
+from gossip_hvd.anywhere.rendezvous.launching.launch import INCOMPLETE
+from gossip_hvd.anywhere.sockets.secret import new_secret
 
 PROGRAM, ATTACHED = (Path(__file__).with_name(name) for name in ("training.py", "attached.py"))
 

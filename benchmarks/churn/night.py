@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from benchmarks.testbed import exit_on_sigterm
 from benchmarks.testbed.nat import PORT, Internet
-from gossip_hvd.transport.sockets.secret import new_secret
+from gossip_hvd.anywhere.sockets.secret import new_secret
 
 PROGRAM = Path(__file__).resolve().with_name("night_training.py")
 

@@ -6,7 +6,7 @@ from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 from benchmarks.testbed import Sites, site_sizes
-from gossip_hvd.adapter.checks import rare_rows
+from gossip_hvd.auto.guards import rare_rows
 
 PAYLOAD = 1448 / 1514
 """The part of a full Ethernet frame that is TCP's data."""

@@ -8,8 +8,8 @@ from benchmarks.curve.points import RUNNERS, Point
 from benchmarks.curve.report import Curve
 from benchmarks.testbed import site_sizes
 from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.auto.choices import Choice
 from gossip_hvd.costs import Job, Speeds, Study, in_sites
-from gossip_hvd.tuning.choices import Choice
 
 
 def predicted(curve: Curve, point: Point, name: str, hosts: int) -> float:

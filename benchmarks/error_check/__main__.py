@@ -14,8 +14,8 @@ import torch
 
 from benchmarks.error_check.averaging import QUANTIZED, Averaging
 from benchmarks.error_check.kinds import JOBS, Job
-from gossip_hvd.tuning.config import EXACT
-from gossip_hvd.tuning.quantization_error import LIMIT
+from gossip_hvd.auto.candidates import EXACT
+from gossip_hvd.auto.guards.codec_error import LIMIT
 
 NODES, ROWS, STEPS, SEEDS = 4, 32, 300, (1, 2)
 

@@ -9,15 +9,15 @@ from itertools import accumulate
 import numpy as np
 import torch
 
-from gossip_hvd.adapter.checks.quantization_error import FOR_A_FINDING, FOR_A_PROOF, PERIOD
+from gossip_hvd.auto.candidates import ALL_REDUCES, EXACT, ruled_out_by_default
+from gossip_hvd.auto.guards.codec_error import HISTORY, LIMIT, WINDOW, GradientSamples
+from gossip_hvd.auto.guards.quantization_error import FOR_A_FINDING, FOR_A_PROOF, PERIOD
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.sampling import BLOCK, places_of_blocks
 from gossip_hvd.compression.codec import Side, key_of
 from gossip_hvd.compression.normalized import Normalized
 from gossip_hvd.engine.arithmetic import running_rms
 from gossip_hvd.methods import RoundedAllReduce
-from gossip_hvd.tuning.config import ALL_REDUCES, EXACT, ruled_out_by_default
-from gossip_hvd.tuning.quantization_error import HISTORY, LIMIT, WINDOW, GradientSamples
 
 QUANTIZED = {
     name: row.method

@@ -20,7 +20,7 @@ from benchmarks.headline.tasks import ROUND_TRIP, TASKS, data_file
 from benchmarks.race.launch import ContenderError
 from benchmarks.race.saving import ROOT
 from benchmarks.testbed import Testbed
-from gossip_hvd.transport.sockets.secret import new_secret
+from gossip_hvd.anywhere.sockets.secret import new_secret
 
 TIMEOUT, PORT = 3600.0, 29500
 

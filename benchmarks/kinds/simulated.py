@@ -14,16 +14,16 @@ from benchmarks.kinds.cases import GOSSIP
 from benchmarks.kinds.jobs import JOBS, Batch, Job
 from benchmarks.papers.cases import Case, Run
 from benchmarks.papers.entrants import DEFAULT
-from gossip_hvd.analysis.simulation.optimizers import SGD, Adam, Optimizer
-from gossip_hvd.analysis.simulation.problems.problem import Score, Weights, layout_for
-from gossip_hvd.analysis.simulation.study import SimulatedTraining
+from gossip_hvd.auto.steps_needed import DRIFT_CORRECTION_PAYS
 from gossip_hvd.buffer.blocks import BLOCKS
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.methods import Crossover
 from gossip_hvd.methods.drift_correction import DriftCorrection
 from gossip_hvd.simulate import VectorSimulation
+from gossip_hvd.tools.simulation.optimizers import SGD, Adam, Optimizer
+from gossip_hvd.tools.simulation.problems.problem import Score, Weights, layout_for
+from gossip_hvd.tools.simulation.study import SimulatedTraining
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.tuning.steps_needed import DRIFT_CORRECTION_PAYS
 
 
 class Nodes:

@@ -26,8 +26,8 @@ from benchmarks.race.contenders import TUNED, Contender
 from benchmarks.race.launch import environment_of, horovodrun
 from benchmarks.race.saving import ROOT, about
 from benchmarks.testbed import Testbed, refusal
-from gossip_hvd.analysis.simulation.problems.fashion import fashion_samples
-from gossip_hvd.analysis.simulation.problems.samples import Samples
+from gossip_hvd.tools.simulation.problems.fashion import fashion_samples
+from gossip_hvd.tools.simulation.problems.samples import Samples
 
 CYCLE = {"HOROVOD_CYCLE_TIME": "5"}
 """Milliseconds between two negotiations of Horovod, in runs that sleep. With the default of 1 they

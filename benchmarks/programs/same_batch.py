@@ -21,7 +21,7 @@ from benchmarks.programs.programs import LANGUAGE_MODEL, pretrained
 from benchmarks.programs.trial import Host, kill_and_await_return, pause, two_hosts, unpadded
 from benchmarks.race.saving import ROOT
 from benchmarks.testbed import exit_on_sigterm
-from gossip_hvd.transport.sockets.secret import new_secret
+from gossip_hvd.anywhere.sockets.secret import new_secret
 
 LIMIT = 1800.0
 """Seconds after which a host that has not got on counts as hung."""

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from benchmarks.programs.programs import Program, Settings, newest, pretrained, write_data
 from benchmarks.testbed import refusal
 from benchmarks.testbed.nat import PORT, Internet
-from gossip_hvd.transport.sockets.secret import new_secret
+from gossip_hvd.anywhere.sockets.secret import new_secret
 
 STEPS, BATCH, KILLED_IN = 24, 2, 3
 """The steps of the one epoch, the rows of a host in each, and the step in which one is killed."""

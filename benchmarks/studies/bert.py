@@ -19,18 +19,18 @@ import numpy as np
 import torch
 from transformers import BertForMaskedLM, BertTokenizer
 
-from gossip_hvd.analysis.simulation.optimizers import Adam
-from gossip_hvd.analysis.simulation.problems.library import LEFT_OUT, TESTED
-from gossip_hvd.analysis.simulation.problems.problem import layout_for
-from gossip_hvd.analysis.simulation.problems.samples import Samples, Shards
-from gossip_hvd.analysis.simulation.study import SimulatedTraining
-from gossip_hvd.analysis.simulation.vector import VectorSimulation
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.commands.simulate import DECAYS, add_arguments
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.recipes import take_recipe
+from gossip_hvd.tools.commands.simulate import DECAYS, add_arguments
+from gossip_hvd.tools.simulation.optimizers import Adam
+from gossip_hvd.tools.simulation.problems.library import LEFT_OUT, TESTED
+from gossip_hvd.tools.simulation.problems.problem import layout_for
+from gossip_hvd.tools.simulation.problems.samples import Samples, Shards
+from gossip_hvd.tools.simulation.study import SimulatedTraining
+from gossip_hvd.tools.simulation.vector import VectorSimulation
+from gossip_hvd.tools.torch_problems.modules import ModuleProblem
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.torch.problems.modules import ModuleProblem
 
 MODEL = "google/bert_uncased_L-2_H-128_A-2"
 TOKENS, HIDDEN = 32, slice(3, None, 6)

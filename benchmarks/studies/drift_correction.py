@@ -18,7 +18,7 @@ from benchmarks.studies.lr_correction import LENGTHS, RATES, SEEDS, TIMINGS, Cel
 from benchmarks.studies.pictures import COLOURS, MARKERS, picture
 from benchmarks.studies.results import FOLDER, Results
 from benchmarks.studies.sparse_scaling import difference_of, finding_of
-from gossip_hvd.tuning.steps_needed import OptimizerKind
+from gossip_hvd.auto.steps_needed import OptimizerKind
 from tools.tables import Tables, markdown
 
 BEST = 1.0

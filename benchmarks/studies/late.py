@@ -19,10 +19,10 @@ import numpy as np
 
 from benchmarks.studies.grid import Claim, Grid
 from benchmarks.studies.recipe import RECIPE, WHERE
-from gossip_hvd.analysis.simulation.problems.problem import Problem
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.commands.problems import PROBLEMS, choose
-from gossip_hvd.commands.simulate import DECAYS, add_arguments
+from gossip_hvd.tools.commands.problems import PROBLEMS, choose
+from gossip_hvd.tools.commands.simulate import DECAYS, add_arguments
+from gossip_hvd.tools.simulation.problems.problem import Problem
 
 MU = 0.9
 """The momentum of SGD, and of the memory of directions."""

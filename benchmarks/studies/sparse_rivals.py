@@ -11,9 +11,9 @@ from collections.abc import Callable, Mapping
 
 import numpy as np
 
-from gossip_hvd.analysis.simulation.optimizers import Optimizer
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+from gossip_hvd.tools.simulation.optimizers import Optimizer
 
 BLOCK = 4096
 

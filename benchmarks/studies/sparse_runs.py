@@ -17,25 +17,25 @@ from torch.func import functional_call, vmap
 from torch.nn.functional import cross_entropy
 
 from benchmarks.studies.sparse_rivals import PowerSGD, SparseLoCo
-from gossip_hvd.adapter.checks.data_skew import Disagreement
-from gossip_hvd.adapter.sampling.samples import is_sampled
-from gossip_hvd.analysis.simulation.optimizers import SGD, AdamW, Optimizer
-from gossip_hvd.analysis.simulation.problems.fashion import fashion_samples, small_fashion_samples
-from gossip_hvd.analysis.simulation.problems.library import CHARACTERS, library_samples
-from gossip_hvd.analysis.simulation.problems.problem import Weights, layout_for, tensors
-from gossip_hvd.analysis.simulation.problems.samples import Samples, Shards
-from gossip_hvd.analysis.simulation.study import SimulatedTraining
-from gossip_hvd.analysis.simulation.vector import VectorSimulation
+from gossip_hvd.auto.guards.data_skew import Disagreement
+from gossip_hvd.auto.sampling.samples import is_sampled
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.sampling import VALUES, places_of_step
-from gossip_hvd.lr_correction.response import NORMALIZED
+from gossip_hvd.engine.lr_correction.response import NORMALIZED
 from gossip_hvd.methods import Sparse, method_of
 from gossip_hvd.methods.plan import GRADIENTS, VARIANCE, WEIGHTS
 from gossip_hvd.methods.recipes import take_recipe
+from gossip_hvd.tools.simulation.optimizers import SGD, AdamW, Optimizer
+from gossip_hvd.tools.simulation.problems.fashion import fashion_samples, small_fashion_samples
+from gossip_hvd.tools.simulation.problems.library import CHARACTERS, library_samples
+from gossip_hvd.tools.simulation.problems.problem import Weights, layout_for, tensors
+from gossip_hvd.tools.simulation.problems.samples import Samples, Shards
+from gossip_hvd.tools.simulation.study import SimulatedTraining
+from gossip_hvd.tools.simulation.vector import VectorSimulation
+from gossip_hvd.tools.torch_problems.convolutional import convolutional
+from gossip_hvd.tools.torch_problems.modules import ModuleProblem
+from gossip_hvd.tools.torch_problems.transformer import Transformer
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.torch.problems.convolutional import convolutional
-from gossip_hvd.torch.problems.modules import ModuleProblem
-from gossip_hvd.torch.problems.transformer import Transformer
 
 WARMUP = 0.1
 """The part of the steps in which AdamW's rate rises; all-reduce is a weak baseline without."""

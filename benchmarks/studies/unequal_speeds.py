@@ -15,7 +15,7 @@ from benchmarks.studies.contract import Found
 from benchmarks.studies.pictures import COLOURS, MARKERS, picture
 from benchmarks.studies.sparse import ALLREDUCE, RATIO, SPARSE
 from benchmarks.studies.sparse_scaling import crossing, difference_of, finding_of
-from gossip_hvd.batches.shares import Batching, balanced
+from gossip_hvd.job.batches.shares import Batching, balanced
 
 Speeds = tuple[float, ...]
 

@@ -2,7 +2,7 @@
 
 # ruff: noqa: I001
 from gossip_hvd.adapter.observing import observe as observe
-from gossip_hvd.batches.speeds import weigh_by_samples as weigh_by_samples
+from gossip_hvd.job.batches.speeds import weigh_by_samples as weigh_by_samples
 from gossip_hvd.errors import (
     ConfigError as ConfigError,
     GossipError as GossipError,

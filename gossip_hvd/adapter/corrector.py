@@ -5,11 +5,16 @@ from __future__ import annotations
 import numpy as np
 
 from gossip_hvd import messages
-from gossip_hvd.adapter.sampling.sampler import Subscriber, Values
-from gossip_hvd.adapter.sampling.samples import Floats, Probe
-from gossip_hvd.lr_correction.history import History, applied_multiples, measure_history
-from gossip_hvd.lr_correction.sample import NO_SAMPLE, is_bent, pack_sample, relative_step_size
-from gossip_hvd.tuning.findings import CLIPPING, Finding
+from gossip_hvd.auto.findings import CLIPPING, Finding
+from gossip_hvd.auto.sampling.sampler import Subscriber, Values
+from gossip_hvd.auto.sampling.samples import Floats, Probe
+from gossip_hvd.engine.lr_correction.history import History, applied_multiples, measure_history
+from gossip_hvd.engine.lr_correction.sample import (
+    NO_SAMPLE,
+    is_bent,
+    pack_sample,
+    relative_step_size,
+)
 
 DOUBTS = 3
 """So many measurements in a row must leave the same question open for a warning."""

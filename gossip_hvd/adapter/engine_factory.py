@@ -10,15 +10,21 @@ from typing import Any, NamedTuple
 
 from gossip_hvd import messages
 from gossip_hvd.adapter import effects
-from gossip_hvd.adapter.gossip_permit import GossipPermit
 from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.anywhere.terminal.screen import report_transfer_once
+from gossip_hvd.auto.candidates import ExchangeConfig, HostLibrary
+from gossip_hvd.auto.evidence import EvidenceRecord
+from gossip_hvd.auto.gossip_permit import GossipPermit
+from gossip_hvd.auto.messages import METHOD_AUTO, RECIPE_AUTO, THE_JOB
+from gossip_hvd.auto.model_group import JobTuners
+from gossip_hvd.auto.ratio_tuner import RatioTuner
+from gossip_hvd.auto.savings import Savings
+from gossip_hvd.auto.steps_needed import OptimizerKind
+from gossip_hvd.auto.tuner import AutoOptions, Tuner
 from gossip_hvd.buffer import compiled
 from gossip_hvd.buffer.layout import Layout, bucket_bytes
 from gossip_hvd.buffer.memory import Memory
-from gossip_hvd.engine.autotune.model_group import JobTuners
-from gossip_hvd.engine.autotune.ratio_tuner import RatioTuner
-from gossip_hvd.engine.autotune.tuner import AutoOptions, Tuner
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flights.backward import why_it_blocks
 from gossip_hvd.engine.progress import ThreadProgress
@@ -28,15 +34,9 @@ from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import of_method, plain_name
 from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.settings import setting
-from gossip_hvd.terminal.screen import report_transfer_once
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.recorder import Recorder
-from gossip_hvd.tuning.config import ExchangeConfig, HostLibrary
-from gossip_hvd.tuning.evidence import EvidenceRecord
-from gossip_hvd.tuning.messages import METHOD_AUTO, RECIPE_AUTO, THE_JOB
-from gossip_hvd.tuning.savings import Savings
-from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 _tuners: JobTuners[Tuner] = JobTuners()
 _numbers = itertools.count()

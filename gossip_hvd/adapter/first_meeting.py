@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gossip_hvd.adapter.sampling.samples import Floats
-from gossip_hvd.adapter.sampling.sketch import Sketch
+from gossip_hvd.auto.sampling.samples import Floats
+from gossip_hvd.auto.sampling.sketch import Sketch
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.job.agreement import Gatherer, gather_values

@@ -11,6 +11,7 @@ from gossip_hvd.adapter.model import START_CHECK, Model
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.advice import name_of
+from gossip_hvd.auto.messages import MeasuredChoice
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.saving.state import plain_state, set_state
@@ -18,7 +19,6 @@ from gossip_hvd.engine.weights.consensus import copy_of_weights, mean_over_nodes
 from gossip_hvd.job.agreement import Gatherer, gather_values, require_agreement
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import WEIGHTS
-from gossip_hvd.tuning.messages import MeasuredChoice
 
 
 class Gossip:

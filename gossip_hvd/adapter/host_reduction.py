@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+from gossip_hvd.auto.candidates import HostLibrary
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.errors import ConfigError, StallError
 from gossip_hvd.failures.waits import Facts
@@ -19,7 +20,6 @@ from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.context import HostRanks, Session
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.host_allreduce import HostAllReduce
-from gossip_hvd.tuning.config import HostLibrary
 
 NCCL_ADVICE = (
     "If NCCL cannot reach the other machines, set NCCL_SOCKET_IFNAME to their common network "

@@ -25,7 +25,9 @@ from gossip_hvd.adapter.host_reduction import HostReduction
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.skipped_steps import SkippedSteps
 from gossip_hvd.advice import name_of
-from gossip_hvd.batches.sample_weight import sample_weight_of
+from gossip_hvd.anywhere.terminal.status import status_of
+from gossip_hvd.auto.candidates import ALL_REDUCES, LOSSY, ruled_out_by_default
+from gossip_hvd.auto.messages import NO_METHOD
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.mixing import Array
@@ -37,6 +39,7 @@ from gossip_hvd.errors import BrokenOffError, ConfigError
 from gossip_hvd.failures.children import in_child
 from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.waits import while_waiting
+from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.job.context import Session
 from gossip_hvd.job.first_lines import tell_first_rounds
 from gossip_hvd.job.session import shut_down_first_at_exit
@@ -45,10 +48,7 @@ from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.methods.recipes import BASELINE
 from gossip_hvd.observe.waits import with_waits_marked
 from gossip_hvd.profiling import drive_in_ranges
-from gossip_hvd.terminal.status import status_of
 from gossip_hvd.transport.recorder import Recorder
-from gossip_hvd.tuning.config import ALL_REDUCES, LOSSY, ruled_out_by_default
-from gossip_hvd.tuning.messages import NO_METHOD
 
 _counter = itertools.count()
 

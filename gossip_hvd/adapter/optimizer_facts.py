@@ -20,8 +20,8 @@ import numpy as np
 from gossip_hvd import messages
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.engine.lr_correction.response import StepResponse, Trainer
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.lr_correction.response import StepResponse, Trainer
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.contract import HISTORIES
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE

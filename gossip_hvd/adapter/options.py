@@ -9,8 +9,10 @@ from dataclasses import dataclass, field, fields, replace
 from typing import Any, Literal, TypeVar
 
 from gossip_hvd import messages
-from gossip_hvd.adapter.gossip_permit import may_get_permit
 from gossip_hvd.advice import name_of
+from gossip_hvd.auto.candidates import open_options
+from gossip_hvd.auto.gossip_permit import may_get_permit
+from gossip_hvd.auto.steps_needed import DRIFT_CORRECTION_PAYS
 from gossip_hvd.buffer.blocks import BLOCKS, DefaultSegments, Segments
 from gossip_hvd.buffer.layout import require_aligned
 from gossip_hvd.collectives.reductions import OF_A_NODE, reduction
@@ -26,8 +28,6 @@ from gossip_hvd.methods.plan import BACKWARD, BLOCKING, LONGEST, PAPERS, TIMINGS
 from gossip_hvd.methods.recipes import AUTO, BASELINE, RECIPES, take_recipe
 from gossip_hvd.settings import compared, given, setting
 from gossip_hvd.transport.traffic import Traffic
-from gossip_hvd.tuning.config import open_options
-from gossip_hvd.tuning.steps_needed import DRIFT_CORRECTION_PAYS
 
 PROGRESS = ("auto", "thread", "hooks")
 QUANTIZER_OPTIONS = ("bits", "normalize", "levels")

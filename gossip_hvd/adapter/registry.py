@@ -17,10 +17,10 @@ from typing import Protocol
 
 from gossip_hvd.adapter.checks import one_model
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.anywhere.terminal.status import report_status, status_of
 from gossip_hvd.engine.progress import stop_all
 from gossip_hvd.job.agreement import Gatherer, gather_values
 from gossip_hvd.job.context import Session
-from gossip_hvd.terminal.status import report_status, status_of
 from gossip_hvd.transport.world import SHUTDOWN
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.sampling.samples import Sample
+from gossip_hvd.auto.sampling.samples import Sample
 from gossip_hvd.engine.weights.optimizer_state import OptimizerState
 
 

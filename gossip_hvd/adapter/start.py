@@ -13,7 +13,7 @@ from gossip_hvd.job.context import Session
 def _fault_tolerant_session(
     MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]
 ) -> Session:
-    from gossip_hvd.elastic.session import lasting_session  # Other jobs do not load it.
+    from gossip_hvd.anywhere.elastic.session import lasting_session  # Other jobs do not load it.
 
     return lasting_session(MPI, comm, watch, arguments)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.corrector import Corrector
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.sampling.sampler import StepSampler
-from gossip_hvd.adapter.sampling.windows import StepWindows
+from gossip_hvd.auto.sampling.sampler import StepSampler
+from gossip_hvd.auto.sampling.windows import StepWindows
 
 
 def observe_steps(model: Model) -> tuple[StepSampler, Checks]:

@@ -9,5 +9,5 @@ Start with ``engine.py``. Other folders keep to what ``tests/engine/test_surface
     arithmetic/   what is computed from a chunk
     weights/      the values that rounds change, and what else changes them
     saving/       the engine's saved state
-    autotune/     the timers and tuners of a running job
+    lr_correction/  the factor that gives steps their length under Horovod
 """

@@ -1,4 +1,4 @@
-"""Lets a membership move its engine to other nodes; ``elastic/engine.py`` uses it."""
+"""Lets a membership move its engine to other nodes; ``anywhere/elastic/engine.py`` uses it."""
 
 from __future__ import annotations
 

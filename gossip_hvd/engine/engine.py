@@ -24,10 +24,11 @@ from typing import Any, cast
 
 import numpy as np
 
+from gossip_hvd.auto.candidates import ExchangeConfig
+from gossip_hvd.auto.tuner import Tuner
 from gossip_hvd.buffer.device import Device
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
-from gossip_hvd.engine.autotune.tuner import Tuner
 from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.factor_exchange import FactorExchange
 from gossip_hvd.engine.finite_vote import FiniteVote
@@ -49,7 +50,6 @@ from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.plan import BLOCKING, GRADIENTS, WEIGHTS, Round
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.recorder import Recorder
-from gossip_hvd.tuning.config import ExchangeConfig
 
 
 class Engine:

@@ -16,20 +16,20 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gossip_hvd.engine.progress import Steps
-from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.rounds import RoundRunner
-from gossip_hvd.engine.saving.checking import LARGEST, as_bytes, number_or_none, take
-from gossip_hvd.errors import CheckpointError
-from gossip_hvd.failures.waits import Facts
-from gossip_hvd.lr_correction.factor import (
+from gossip_hvd.engine.lr_correction.factor import (
     SHORTEST_INTERVAL,
     Estimate,
     is_measured,
     last_measured,
     updated_estimate,
 )
-from gossip_hvd.lr_correction.sample import NO_SAMPLE
+from gossip_hvd.engine.lr_correction.sample import NO_SAMPLE
+from gossip_hvd.engine.progress import Steps
+from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.rounds import RoundRunner
+from gossip_hvd.engine.saving.checking import LARGEST, as_bytes, number_or_none, take
+from gossip_hvd.errors import CheckpointError
+from gossip_hvd.failures.waits import Facts
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 from gossip_hvd.transport.recorder import Recorder
 

@@ -14,8 +14,8 @@ from collections.abc import Callable
 
 import numpy as np
 
+from gossip_hvd.auto.votes import SharedFlag
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.autotune.votes import SharedFlag
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.vote import Agreement, largest_by_root

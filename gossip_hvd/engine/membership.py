@@ -3,7 +3,7 @@
 ``RoundRunner.run`` is the only control flow of a round. It calls ``begin_round``, ``apply_update``
 and ``end_round``; a membership may wait in them, but never skips or repeats anything. If the nodes
 change, ``guard`` drops the whole operation, and the scheduler says again which rounds are due.
-``elastic/engine.py`` has the membership of a fault-tolerant job.
+``anywhere/elastic/engine.py`` has the membership of a fault-tolerant job.
 """
 
 from __future__ import annotations

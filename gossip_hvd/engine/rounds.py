@@ -22,6 +22,7 @@ from typing import cast
 
 import numpy as np
 
+from gossip_hvd.auto.candidates import ExchangeConfig
 from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.arithmetic.chunks import Buffers, SentSnapshot
@@ -67,7 +68,6 @@ from gossip_hvd.methods.plan import (
     weighted,
     with_one_peer,
 )
-from gossip_hvd.tuning.config import ExchangeConfig
 
 
 class RoundRunner:

@@ -2,7 +2,7 @@
 
 The messages of a sparse sum can all arrive before any of them is applied, and what all nodes apply
 is the same few bytes. So a node that has them can give them to one that lacks them, which is how a
-fault-tolerant job completes a round after a peer has died (``elastic/transactions.py``).
+fault-tolerant job completes a round after a peer has died (``anywhere/elastic/transactions.py``).
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from gossip_hvd.errors import ConfigError, NodeLostError, NoJobError, StallError
 from gossip_hvd.failures.children import in_child, off_in_children
 from gossip_hvd.failures.signals import is_free, signals_heard, take
 from gossip_hvd.failures.threads import on_thread_failure, start_thread
-from gossip_hvd.messages.streams import (
+from gossip_hvd.output_streams import (
     BLOCKED,
     UNDER_RUN,
     is_real_stderr,
@@ -104,7 +104,9 @@ class _Hook:
                 say_fatal("" if issubclass(kind, KeyboardInterrupt) else f"\n{lines}")
             else:
                 say_fatal(f"\ngossip_hvd: rank {self.rank} raised; {self.what} ends.\n{lines}")
-            with suppress(AttributeError):  # ``supervisor/startup.py`` must not print it again.
+            with suppress(
+                AttributeError
+            ):  # ``anywhere/supervisor/startup.py`` must not print it again.
                 error._gossip_hvd_printed = True  # type: ignore[union-attr]
             why = traceback.format_exception_only(kind, error)[-1].strip()
             if self.before is not sys.__excepthook__:

@@ -21,7 +21,7 @@ from gossip_hvd.failures.exits import RAISED, End
 from gossip_hvd.failures.signals import is_free, signals_heard, take
 from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import Wait, current_waits, facts_of
-from gossip_hvd.messages.streams import say_fatal
+from gossip_hvd.output_streams import say_fatal
 
 UNHEARD = 2.0
 """Seconds after which Python will not handle an interrupt any more."""

@@ -20,12 +20,12 @@ from types import FrameType
 from typing import Any, ClassVar, NamedTuple, NoReturn
 
 from gossip_hvd import messages
+from gossip_hvd import output_streams as streams
 from gossip_hvd.advice import name_of
 from gossip_hvd.failures.hang_up import tolerate_closed_output
 from gossip_hvd.failures.messages import Mailbox
 from gossip_hvd.failures.signals import give_back, is_free, take
 from gossip_hvd.failures.step_agreement import Nodes, Outcome, StepAgreement, Wish
-from gossip_hvd.messages import streams
 
 NO_LOOP = 16
 """Reductions without the end of a pass of any loop, after which the job stops inside a step."""

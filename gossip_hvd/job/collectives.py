@@ -1,7 +1,7 @@
 """How do the ranks of a job agree on a value, although a node may be lost meanwhile?
 
 ``Collectives`` is the interface, and gives the answers for a job whose nodes are fixed.
-``elastic/collectives.py`` answers for a job in which nodes may be lost or join.
+``anywhere/elastic/collectives.py`` answers for a job in which nodes may be lost or join.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class Collectives:
         require_agreement(self._world, "init", facts)
 
     def exchange_objects(self, what: str, collective: Callable[[], list[bytes]]) -> list[bytes]:
-        """Return the result of a collective of the script; see ``job/returning.py``."""
+        """Return the result of a collective of the script; see ``anywhere/elastic/returning.py``."""
         return collective()
 
     def warn_if_local(self, what: str) -> None:

@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from gossip_hvd import messages
 from gossip_hvd.advice import either, name_of
+from gossip_hvd.anywhere.rendezvous.run_folder import current_run
 from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.methods.recipes import AUTO, BASELINE
-from gossip_hvd.rendezvous.run_folder import current_run
 
 TIMING_EFFECTS = {
     "blocking": "Steps wait for each exchange",

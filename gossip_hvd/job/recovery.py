@@ -1,7 +1,7 @@
 """How does saved state return to a job, and how does a program's state reach a node that joins?
 
 ``Recovery`` is the interface, and gives the answers for a job whose nodes are fixed.
-``elastic/recovery.py`` answers for a job in which nodes may be lost or join.
+``anywhere/elastic/recovery.py`` answers for a job in which nodes may be lost or join.
 """
 
 from __future__ import annotations

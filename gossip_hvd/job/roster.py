@@ -1,7 +1,7 @@
 """Which nodes take part in the job, and which shard of the training data does each rank read?
 
 ``Roster`` is the interface, and gives the answers for a job whose nodes are fixed.
-``elastic/roster.py`` answers for a job in which nodes may be lost or join.
+``anywhere/elastic/roster.py`` answers for a job in which nodes may be lost or join.
 """
 
 from __future__ import annotations

@@ -14,6 +14,9 @@ from typing import Any
 
 from gossip_hvd import __version__, messages
 from gossip_hvd.advice import name_of
+from gossip_hvd.anywhere.rendezvous.met import meet_others
+from gossip_hvd.anywhere.sockets.communicator import Network
+from gossip_hvd.anywhere.supervisor.run_seed import separate_noise_at_start
 from gossip_hvd.collectives.operations import Operations
 from gossip_hvd.errors import ConfigError, ModelsDifferError, unknown
 from gossip_hvd.failures.children import in_child, off_in_children, refuse_in_child
@@ -27,18 +30,16 @@ from gossip_hvd.job.environment import refuse_other_launchers, start_mpi, warn_i
 from gossip_hvd.job.first_lines import emulating, one_node
 from gossip_hvd.job.guard import end_if_uncaught, guarded
 from gossip_hvd.job.horovod import start_horovod
-from gossip_hvd.job.met import meet_others
 from gossip_hvd.job.package_versions import imported_versions
 from gossip_hvd.job.recovery import Recovery
 from gossip_hvd.job.replica_state import ReplicaState
 from gossip_hvd.job.roster import Roster
-from gossip_hvd.job.run_seed import separate_noise_at_start
 from gossip_hvd.job.scope import choose_scope, require_possible_scope
 from gossip_hvd.job.sites import ONE_SITE, described, find_nodes
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
-from gossip_hvd.messages.streams import say_fatal
 from gossip_hvd.minimum_versions import require_supported
 from gossip_hvd.observe.observation import Wanted
+from gossip_hvd.output_streams import say_fatal
 from gossip_hvd.settings import (
     LOSSES,
     on_node_loss_setting,
@@ -54,7 +55,6 @@ from gossip_hvd.transport.backlog import tcp_sockets
 from gossip_hvd.transport.emulated import EmulatedLink
 from gossip_hvd.transport.mpi.implementations import launcher_rank
 from gossip_hvd.transport.rdma import RdmaMonitor, active_devices, near_connections
-from gossip_hvd.transport.sockets.communicator import Network
 from gossip_hvd.transport.world import World
 
 NUMBERS: dict[str, Callable[[Session], int]] = {

@@ -17,7 +17,7 @@ the second moment, with the same peers. More of them save more steps, so they co
 of the weights' bytes allow.
 
 **The factor of** ``lr_correction`` **is limited** where a node's steps are long against its
-weights, since they carry the replicas apart. ``lr_correction/factor.py`` has that equation.
+weights, since they carry the replicas apart. ``engine/lr_correction/factor.py`` has that equation.
 """
 
 from __future__ import annotations

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple, cast
 
+from gossip_hvd.auto.savings import Savings
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.methods.plan import BACKWARD
@@ -12,7 +13,6 @@ from gossip_hvd.observe.consensus import TAGS, Estimate, WeightSamples
 from gossip_hvd.observe.other_models import OtherModels
 from gossip_hvd.transport import Wire
 from gossip_hvd.transport.recorder import Recorder
-from gossip_hvd.tuning.savings import Savings
 
 
 def period_of(engine: Engine) -> float | None:

@@ -6,7 +6,7 @@ Under ``horovodrun``, ``mpirun`` or ``launch``, call ``hvd.init()`` and ``init_p
 of ``gossip_hvd.torch.distributed`` before you create the ``Accelerator``.
 """
 
-from gossip_hvd.torch.trainers.accelerate.attaching import attach
-from gossip_hvd.torch.trainers.accelerate.data import MachineSampler, endless, prepare_divided
+from gossip_hvd.anywhere.trainers.accelerate.attaching import attach
+from gossip_hvd.anywhere.trainers.accelerate.data import MachineSampler, endless, prepare_divided
 
 __all__ = ["MachineSampler", "attach", "endless", "prepare_divided"]

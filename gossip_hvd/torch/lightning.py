@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import sys
 
-from gossip_hvd.torch.trainers.lightning import Attaching, Gossiping
+from gossip_hvd.anywhere.trainers.lightning import Attaching, Gossiping
 
 if "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules:
     from gossip_hvd.torch.pytorch_lightning import GossipCallback, GossipStrategy

@@ -10,7 +10,7 @@ from __future__ import annotations
 from pytorch_lightning import Callback
 from pytorch_lightning.strategies.parallel import ParallelStrategy
 
-from gossip_hvd.torch.trainers.lightning import Attaching, Gossiping
+from gossip_hvd.anywhere.trainers.lightning import Attaching, Gossiping
 
 
 class GossipCallback(Attaching, Callback):  # type: ignore[misc] # noqa: D101

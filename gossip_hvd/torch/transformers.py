@@ -6,6 +6,6 @@ Under ``horovodrun``, ``mpirun`` or ``launch``, call ``hvd.init()`` and ``init_p
 of ``gossip_hvd.torch.distributed`` before you create the trainer's arguments.
 """
 
-from gossip_hvd.torch.trainers.hugging_face.trainer import attach
+from gossip_hvd.anywhere.trainers.hugging_face.trainer import attach
 
 __all__ = ["attach"]

@@ -15,9 +15,21 @@ from benchmarks.race.saving import load
 from benchmarks.studies import drift_correction, lr_correction, sparse_scaling, stragglers
 from gossip_hvd.adapter import options
 from gossip_hvd.adapter.effects import of_rounds
-from gossip_hvd.analysis.costs.advice import among
-from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD, STEPS_ALONE
-from gossip_hvd.analysis.costs.speeds import lead_seconds
+from gossip_hvd.auto.candidates import ExchangeConfig, candidates
+from gossip_hvd.auto.choices import CHOICES, NODE_LOSS, Choice, suitable
+from gossip_hvd.auto.forecast import forecast
+from gossip_hvd.auto.messages import describe
+from gossip_hvd.auto.step_times.step_time import StepModel, after_first_gradient
+from gossip_hvd.auto.steps_needed import (
+    DRIFT_CORRECTION_PAYS,
+    GOSSIP_STEPS,
+    LEFT_BY_DRIFT_CORRECTION,
+    ONE_PEER_STEPS,
+    SPARSE_STEPS,
+    GossipSteps,
+    OptimizerKind,
+    gossip_steps,
+)
 from gossip_hvd.cli import main
 from gossip_hvd.costs import Job, Speeds, Study, in_sites, predict, recommend
 from gossip_hvd.engine.arithmetic.applying import NAN_POLICIES
@@ -37,22 +49,10 @@ from gossip_hvd.methods.plan import TIMINGS, of_method
 from gossip_hvd.methods.recipes import RECIPE_NAMES
 from gossip_hvd.settings import setting
 from gossip_hvd.simulate import Simulation
+from gossip_hvd.tools.costs.advice import among
+from gossip_hvd.tools.costs.one_machine import STEP_OVERHEAD, STEPS_ALONE
+from gossip_hvd.tools.costs.speeds import lead_seconds
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.tuning.choices import CHOICES, NODE_LOSS, Choice, suitable
-from gossip_hvd.tuning.config import ExchangeConfig, candidates
-from gossip_hvd.tuning.forecast import forecast
-from gossip_hvd.tuning.messages import describe
-from gossip_hvd.tuning.step_time import StepModel, after_first_gradient
-from gossip_hvd.tuning.steps_needed import (
-    DRIFT_CORRECTION_PAYS,
-    GOSSIP_STEPS,
-    LEFT_BY_DRIFT_CORRECTION,
-    ONE_PEER_STEPS,
-    SPARSE_STEPS,
-    GossipSteps,
-    OptimizerKind,
-    gossip_steps,
-)
 
 DELAYED_STEPS = GOSSIP_STEPS[OptimizerKind.SGD].delayed
 LAYOUT = Job.of(2, 1, 1 << 12, 0.1, segments=2).layout

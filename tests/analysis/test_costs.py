@@ -12,10 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gossip_hvd.analysis.costs.agreement import agreement
-from gossip_hvd.analysis.costs.job import SAMPLE
-from gossip_hvd.analysis.costs.rounds import LATE, Course
-from gossip_hvd.analysis.costs.wires import BITS, wire_bytes
+from gossip_hvd.auto.step_times.pace import Beat, pace
 from gossip_hvd.cli import main
 from gossip_hvd.costs import (
     Agreement,
@@ -32,9 +29,12 @@ from gossip_hvd.methods import METHODS, Crossover, DecentLaM, Gossip, GossipPGA,
 from gossip_hvd.methods.plan import TIMINGS
 from gossip_hvd.quantities import bits_per_second, in_words, seconds
 from gossip_hvd.simulate import Simulation
+from gossip_hvd.tools.costs.agreement import agreement
+from gossip_hvd.tools.costs.job import SAMPLE
+from gossip_hvd.tools.costs.rounds import LATE, Course
+from gossip_hvd.tools.costs.wires import BITS, wire_bytes
 from gossip_hvd.topology import Custom
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.tuning.pace import Beat, pace
 
 NODES, RANKS = 4, 2
 LINK = Speeds.of_link(1e9)

@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from gossip_hvd.analysis.costs.speeds import COPYING
 from gossip_hvd.cli import main
 from gossip_hvd.costs import Job, Speeds, predict
 from gossip_hvd.methods import method_of
+from gossip_hvd.tools.costs.speeds import COPYING
 
 NBYTES = 320_000_000
 INSTANT = Speeds(1e15, latency=0.0, mixing=1e15, message=0.0)

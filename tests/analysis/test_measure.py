@@ -15,12 +15,12 @@ import pytest
 from launch import ROOT, launch
 from machines import Machines
 
-from gossip_hvd.analysis.measure.bench import BenchOptions
-from gossip_hvd.analysis.measure.busy import Usage, busy, busy_since
-from gossip_hvd.analysis.measure.links import findings, matchings
 from gossip_hvd.cli import main
-from gossip_hvd.commands.bench import _plan_command
 from gossip_hvd.costs import Measured
+from gossip_hvd.tools.commands.bench import _plan_command
+from gossip_hvd.tools.measure.bench import BenchOptions
+from gossip_hvd.tools.measure.busy import Usage, busy, busy_since
+from gossip_hvd.tools.measure.links import findings, matchings
 
 NAMES = ("a", "b", "c", "d", "e")
 
@@ -68,7 +68,7 @@ def test_containers_on_one_machine_do_not_find_each_other_busy(
     def of_four_pods(world, mine, what):
         return [[mine[0], f"pod{rank}", 2.5, 10, 10] for rank in range(4)]
 
-    monkeypatch.setattr("gossip_hvd.analysis.measure.busy.gather_values", of_four_pods)
+    monkeypatch.setattr("gossip_hvd.tools.measure.busy.gather_values", of_four_pods)
     assert busy_since(Usage.now(), SimpleNamespace(world=None)) == []
 
 

@@ -13,19 +13,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip_hvd.analysis.costs.observed import predicted
-from gossip_hvd.analysis.report.chart import GridChart, short
-from gossip_hvd.analysis.report.drawing import svg
-from gossip_hvd.analysis.report.page import page
-from gossip_hvd.analysis.report.report import Report, charts, learning
-from gossip_hvd.analysis.report.run import Logged, RankRun, Run
-from gossip_hvd.analysis.report.spending import milliseconds, percent
-from gossip_hvd.analysis.report.times import rank_times
-from gossip_hvd.commands.report import file_names
 from gossip_hvd.costs import Speeds
 from gossip_hvd.observe.account import Passage, RoundTaken, StepTaken
 from gossip_hvd.observe.command import command_line
 from gossip_hvd.observe.consensus import Estimate
+from gossip_hvd.tools.commands.report import file_names
+from gossip_hvd.tools.costs.observed import predicted
+from gossip_hvd.tools.report.chart import GridChart, short
+from gossip_hvd.tools.report.drawing import svg
+from gossip_hvd.tools.report.page import page
+from gossip_hvd.tools.report.report import Report, charts, learning
+from gossip_hvd.tools.report.run import Logged, RankRun, Run
+from gossip_hvd.tools.report.spending import milliseconds, percent
+from gossip_hvd.tools.report.times import rank_times
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 import pytest
 
-from gossip_hvd.analysis.measure.links import matchings
-from gossip_hvd.analysis.measure.uplinks import shared_uplinks
+from gossip_hvd.tools.measure.links import matchings
+from gossip_hvd.tools.measure.uplinks import shared_uplinks
 
 SEEDS = range(8)
 

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from benchmarks.studies.results import simulated
-from gossip_hvd.analysis.simulation.problems.quadratic import Quadratic
-from gossip_hvd.analysis.simulation.problems.sites import InSites
-from gossip_hvd.commands.sites import machines_of, site_sizes
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.tools.commands.sites import machines_of, site_sizes
+from gossip_hvd.tools.simulation.problems.quadratic import Quadratic
+from gossip_hvd.tools.simulation.problems.sites import InSites
 
 TASK = "--problem teacher --steps 12 --every 12 --seed 1"
 

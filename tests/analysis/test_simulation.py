@@ -15,21 +15,21 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gossip_hvd.analysis.simulation.clock import Clock
-from gossip_hvd.analysis.simulation.optimizers import SGD
-from gossip_hvd.analysis.simulation.problems import fashion
-from gossip_hvd.analysis.simulation.problems.library import library_samples
-from gossip_hvd.analysis.simulation.problems.perceptron import Perceptron
-from gossip_hvd.analysis.simulation.problems.problem import Problem, layout_for, tensors
-from gossip_hvd.analysis.simulation.problems.quadratic import Quadratic
-from gossip_hvd.analysis.simulation.problems.samples import Shards
-from gossip_hvd.analysis.simulation.problems.teacher import teacher_samples
-from gossip_hvd.analysis.simulation.study import SimulatedTraining
 from gossip_hvd.cli import main
 from gossip_hvd.costs import Job, Speeds, predict
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import SGP, Ceca, Gossip, GossipGraD, LocalSGD, Method, method_of
 from gossip_hvd.simulate import VectorSimulation
+from gossip_hvd.tools.simulation.clock import Clock
+from gossip_hvd.tools.simulation.optimizers import SGD
+from gossip_hvd.tools.simulation.problems import fashion
+from gossip_hvd.tools.simulation.problems.library import library_samples
+from gossip_hvd.tools.simulation.problems.perceptron import Perceptron
+from gossip_hvd.tools.simulation.problems.problem import Problem, layout_for, tensors
+from gossip_hvd.tools.simulation.problems.quadratic import Quadratic
+from gossip_hvd.tools.simulation.problems.samples import Shards
+from gossip_hvd.tools.simulation.problems.teacher import teacher_samples
+from gossip_hvd.tools.simulation.study import SimulatedTraining
 from gossip_hvd.topology.nodes import Cluster
 
 # Problems --------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from gossip_hvd.batches.shares import (
+from gossip_hvd.job.batches.shares import (
     Batching,
     Division,
     balanced,

@@ -7,10 +7,10 @@ import random
 
 import pytest
 
-from gossip_hvd.batches.shares import divide
-from gossip_hvd.batches.speed_meter import SpeedMeter, Timing
-from gossip_hvd.batches.step_division import StepDivision, StepShape, require_same_step
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job.batches.shares import divide
+from gossip_hvd.job.batches.speed_meter import SpeedMeter, Timing
+from gossip_hvd.job.batches.step_division import StepDivision, StepShape, require_same_step
 
 
 def passes_of(shape, rank, interleaved):

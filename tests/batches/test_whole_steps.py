@@ -7,10 +7,10 @@ from unittest import mock
 
 import pytest
 
-from gossip_hvd.batches import step_planner
-from gossip_hvd.batches.sample_weight import SampleWeight
-from gossip_hvd.batches.step_division import StepDivision, StepShape
-from gossip_hvd.supervisor.display import end_line
+from gossip_hvd.anywhere.supervisor.display import end_line
+from gossip_hvd.job.batches import step_planner
+from gossip_hvd.job.batches.sample_weight import SampleWeight
+from gossip_hvd.job.batches.step_division import StepDivision, StepShape
 
 ROWS, PASSES = StepShape(1, 32, 1), StepShape(1, 8, 4)
 

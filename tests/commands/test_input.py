@@ -10,19 +10,19 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gossip_hvd.analysis.costs.measured import Measured
-from gossip_hvd.analysis.report import trace
-from gossip_hvd.analysis.report.run import read_run
+from gossip_hvd.anywhere.rendezvous.launching.hosts import Host, ranks_of, read_hostfile, read_hosts
 from gossip_hvd.costs import Speeds
 from gossip_hvd.errors import ConfigError, GossipError
 from gossip_hvd.failures import memberships
 from gossip_hvd.failures.events import Event
 from gossip_hvd.failures.record import Record, paths_in, read_record, write_record
 from gossip_hvd.failures.redaction import redacted
-from gossip_hvd.info.report import settings
 from gossip_hvd.observe.command import command_line
 from gossip_hvd.observe.lines import Lines, path_of
-from gossip_hvd.rendezvous.launching.hosts import Host, ranks_of, read_hostfile, read_hosts
+from gossip_hvd.tools.costs.measured import Measured
+from gossip_hvd.tools.info.report import settings
+from gossip_hvd.tools.report import trace
+from gossip_hvd.tools.report.run import read_run
 from gossip_hvd.topology import Custom
 
 RECORD = Record(0, 2, "a", 0, "ValueError: größer", 1.0, "computing", "a.py:1", 0.5, 3, 4)

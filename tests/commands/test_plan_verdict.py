@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from gossip_hvd.adapter.options import choose
-from gossip_hvd.analysis.costs.one_machine import STEP_OVERHEAD
-from gossip_hvd.analysis.costs.unequal_machines import UnequalMachines
+from gossip_hvd.auto.choices import CHOICES
 from gossip_hvd.cli import main
-from gossip_hvd.commands import run
-from gossip_hvd.commands.plan_verdict import flags_of
 from gossip_hvd.methods import Sparse, method_of
-from gossip_hvd.tuning.choices import CHOICES
+from gossip_hvd.tools.commands import run
+from gossip_hvd.tools.commands.plan_verdict import flags_of
+from gossip_hvd.tools.costs.one_machine import STEP_OVERHEAD
+from gossip_hvd.tools.costs.unequal_machines import UnequalMachines
 
 ROOT = Path(__file__).parents[2]
 HOME = "--machines 2 --model-mb 500 --compute-ms 2000 --bandwidth 100mbit --round-trip 40ms"

@@ -11,11 +11,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gossip_hvd.analysis.costs import agreement
-from gossip_hvd.analysis.costs.rounds import Course
 from gossip_hvd.cli import main
 from gossip_hvd.costs import Job, Measured, Speeds, Study
 from gossip_hvd.methods import METHODS, Gossip, GossipDiLoCo, method_of
+from gossip_hvd.tools.costs import agreement
+from gossip_hvd.tools.costs.rounds import Course
 
 PLAN = "plan --model-mb 35 --compute-ms 100"
 

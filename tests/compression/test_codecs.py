@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.analysis.costs.loads import load_of
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.compression.codec import CODECS, Codec
@@ -19,6 +18,7 @@ from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import SGP, AllReduce, Crossover, GossipGraD, method_of
 from gossip_hvd.simulate import Simulation, VectorSimulation
+from gossip_hvd.tools.costs.loads import load_of
 from gossip_hvd.topology.nodes import Cluster
 
 

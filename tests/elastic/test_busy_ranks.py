@@ -10,8 +10,8 @@ from unittest.mock import Mock
 import pytest
 from losses import PACE, Job, SimulatedPost
 
-from gossip_hvd.elastic.commits import Joining
-from gossip_hvd.elastic.operations import LastingOperations
+from gossip_hvd.anywhere.elastic.commits import Joining
+from gossip_hvd.anywhere.elastic.operations import LastingOperations
 from gossip_hvd.errors import NodeLostError
 from gossip_hvd.topology.nodes import Cluster
 

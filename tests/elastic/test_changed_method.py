@@ -10,8 +10,8 @@ from test_transactions import killed_at, ticks_of_step
 from tolerant_job import TolerantJob
 from tuned_job import METHOD, Momentum
 
+from gossip_hvd.auto.tuner import AutoOptions, Tuner
 from gossip_hvd.buffer.sampling import spread
-from gossip_hvd.engine.autotune.tuner import AutoOptions, Tuner
 from gossip_hvd.methods import Crossover
 
 GOSSIP_FROM, ALL_REDUCE_FROM, STEPS = 1, 3, 8

@@ -11,9 +11,9 @@ import numpy as np
 from losses import Job, SimulatedPost, all_agree
 from repeats import repeats
 
+from gossip_hvd.anywhere.elastic.operations import LastingOperations
 from gossip_hvd.collectives.joining import CONFIRMED
 from gossip_hvd.collectives.named import Handle
-from gossip_hvd.elastic.operations import LastingOperations
 from gossip_hvd.topology.nodes import Cluster
 
 EPOCHS = 2

@@ -11,10 +11,10 @@ import pytest
 from repeats import repeats
 from rows import ROWS
 
-from gossip_hvd.elastic import kept_state
-from gossip_hvd.elastic.catch_up import Piece
-from gossip_hvd.elastic.kept_state import KeepingNodes
-from gossip_hvd.elastic.transactions import Transactions
+from gossip_hvd.anywhere.elastic import kept_state
+from gossip_hvd.anywhere.elastic.catch_up import Piece
+from gossip_hvd.anywhere.elastic.kept_state import KeepingNodes
+from gossip_hvd.anywhere.elastic.transactions import Transactions
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.methods import DiLoCo, Sparse

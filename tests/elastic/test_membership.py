@@ -11,7 +11,7 @@ import losses_training
 import pytest
 from repeats import endings, repeats
 
-from gossip_hvd.elastic.ballot import (
+from gossip_hvd.anywhere.elastic.ballot import (
     BallotKind,
     BallotMessage,
     Known,
@@ -22,8 +22,8 @@ from gossip_hvd.elastic.ballot import (
     room_for,
     size_of,
 )
-from gossip_hvd.elastic.service import Pace, Silence, patience_of
-from gossip_hvd.elastic.view import Position, View, may_continue
+from gossip_hvd.anywhere.elastic.service import Pace, Silence, patience_of
+from gossip_hvd.anywhere.elastic.view import Position, View, may_continue
 from gossip_hvd.topology.nodes import Cluster
 
 NODES = ((0, 1), (2,), (3, 4, 5))

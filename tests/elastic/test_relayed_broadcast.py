@@ -8,7 +8,7 @@ import numpy as np
 from losses import Job, SimulatedPost
 from repeats import repeats
 
-from gossip_hvd.elastic.operations import RELAYED_FROM, LastingOperations
+from gossip_hvd.anywhere.elastic.operations import RELAYED_FROM, LastingOperations
 from gossip_hvd.topology.nodes import Cluster
 
 CLUSTER, ROOT = Cluster.grouped(9, 3), 1

@@ -2,9 +2,9 @@
 
 import pytest
 
-from gossip_hvd.elastic.collectives import LastingCollectives
-from gossip_hvd.elastic.recovery import LastingRecovery
-from gossip_hvd.elastic.roster import LastingRoster
+from gossip_hvd.anywhere.elastic.collectives import LastingCollectives
+from gossip_hvd.anywhere.elastic.recovery import LastingRecovery
+from gossip_hvd.anywhere.elastic.roster import LastingRoster
 
 
 @pytest.mark.parametrize(

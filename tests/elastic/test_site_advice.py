@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from gossip_hvd.elastic.detection import advice, advise_sites
-from gossip_hvd.elastic.view import View
-from gossip_hvd.rendezvous.launching.hosts import read_hosts
+from gossip_hvd.anywhere.elastic.detection import advice, advise_sites
+from gossip_hvd.anywhere.elastic.view import View
+from gossip_hvd.anywhere.rendezvous.launching.hosts import read_hosts
 
 NODES = ((0, 1), (2, 3), (4, 5), (6, 7))
 HOSTS = {rank: name for node, name in zip(NODES, "axby", strict=True) for rank in node}

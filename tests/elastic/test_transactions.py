@@ -11,7 +11,7 @@ import pytest
 from repeats import SOAK, in_turn, repeats
 from tolerant_job import LAYOUT, TolerantJob
 
-from gossip_hvd.elastic.transactions import Transactions
+from gossip_hvd.anywhere.elastic.transactions import Transactions
 from gossip_hvd.engine.weights.values import Values
 from gossip_hvd.methods import AllReduce, Crossover, DiLoCo, Sparse, SplitAllReduce
 from gossip_hvd.methods.plan import VARIANCE

@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 from tuned_job import BOTH, RECIPE, TunedJob
 
+from gossip_hvd.auto.candidates import ExchangeConfig
+from gossip_hvd.auto.messages import ONLY_SPARSE
+from gossip_hvd.auto.policy import TRIAL
 from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.methods import LocalSGD, Schedule, method_of
 from gossip_hvd.quantities import in_words
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.tuning.config import ExchangeConfig
-from gossip_hvd.tuning.messages import ONLY_SPARSE
-from gossip_hvd.tuning.policy import TRIAL
 
 DEFAULT = "backward", None
 DEFAULT_WORDS = "gossip at full precision"

@@ -6,15 +6,15 @@ import numpy as np
 import pytest
 from tuned_job import LAYOUT, METHOD, RECIPE, TunedJob
 
-from gossip_hvd.engine.autotune.tuner import ALARM
+from gossip_hvd.auto.candidates import ALL_REDUCES
+from gossip_hvd.auto.findings import DATA_SKEW, QUANTIZATION_ERROR, SHUFFLED_DATA, Finding
+from gossip_hvd.auto.policy import TRIAL
+from gossip_hvd.auto.steps_needed import OptimizerKind
+from gossip_hvd.auto.tuner import ALARM
 from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.methods import AllReduce, Crossover, RoundedAllReduce
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.tuning.config import ALL_REDUCES
-from gossip_hvd.tuning.findings import DATA_SKEW, QUANTIZATION_ERROR, SHUFFLED_DATA, Finding
-from gossip_hvd.tuning.policy import TRIAL
-from gossip_hvd.tuning.steps_needed import OptimizerKind
 
 SHUFFLED = Finding(SHUFFLED_DATA, 6, "")
 SKEW = Finding(DATA_SKEW, 6, "the nodes' data differ")

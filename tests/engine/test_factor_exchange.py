@@ -5,15 +5,15 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from gossip_hvd.analysis.simulate import Simulation
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.engine.factor_exchange import FactorExchange
+from gossip_hvd.engine.lr_correction.factor import Estimate, is_measured, updated_estimate
+from gossip_hvd.engine.lr_correction.response import NORMALIZED
+from gossip_hvd.engine.lr_correction.sample import pack_sample
 from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.lr_correction.factor import Estimate, is_measured, updated_estimate
-from gossip_hvd.lr_correction.response import NORMALIZED
-from gossip_hvd.lr_correction.sample import pack_sample
 from gossip_hvd.methods import method_of
+from gossip_hvd.tools.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
 
 NODES = 3

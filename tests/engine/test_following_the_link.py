@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 from virtual_steps import TimedJob
 
+from gossip_hvd.auto import probing
 from gossip_hvd.methods import Sparse
 from gossip_hvd.transport import virtual_network
-from gossip_hvd.tuning import probing
 
 pytestmark = pytest.mark.slow
 

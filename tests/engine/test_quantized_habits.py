@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from tuned_job import TunedJob
 
+from gossip_hvd.auto.policy import TRIAL
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import FieldMemory
 from gossip_hvd.compression import modulo
@@ -21,7 +22,6 @@ from gossip_hvd.methods import Crossover
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.simulate import Simulation, VectorSimulation
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.tuning.policy import TRIAL
 
 SIZES = 700, 1, 40, 1100, 3
 FIELDS = [Field(f"p{i}", "float32", n, 4, f"{i // 3}") for i, n in enumerate(SIZES)]

@@ -20,11 +20,11 @@ from gossip_hvd.adapter.first_meeting import FirstMeeting
 from gossip_hvd.adapter.host_reduction import HostReduction
 from gossip_hvd.adapter.model import Callbacks, Model
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.batches.sample_weight import SampleWeight
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flights.flight import Flight
 from gossip_hvd.engine.progress import CallerProgress, Steps
 from gossip_hvd.engine.scheduler import Event, Scheduler
+from gossip_hvd.job.batches.sample_weight import SampleWeight
 from gossip_hvd.methods import SGP, AllReduce, Crossover, Method, Schedule
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "rounds.json"

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 PROGRAM = """
 import os, signal, sys, threading, time
 from gossip_hvd import messages
-from gossip_hvd.messages import streams
+from gossip_hvd import output_streams as streams
 from gossip_hvd.failures.children import in_child, this_is_rank
 from gossip_hvd.failures.exits import end_after_uncaught, end_on_errors, record_on_sigterm
 
@@ -107,7 +107,7 @@ IMPORTS = "import atexit, contextlib, io, logging.handlers, os, sys, threading, 
 GUARDED = """
 from types import SimpleNamespace
 from gossip_hvd.failures import exits
-from gossip_hvd.messages import streams
+from gossip_hvd import output_streams as streams
 from gossip_hvd.job import guard
 
 streams.BLOCKED = exits.BLOCKED = 0.5

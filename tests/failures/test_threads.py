@@ -44,9 +44,9 @@ thread.join()
 
 OWN_THREADS = {
     "failures/threads.py",
-    "messages/streams.py",  # Prints the error of a thread.
-    "rendezvous/launching/attendant.py",  # These two run without the package.
-    "transport/sockets/exit_notifier.py",
+    "output_streams.py",  # Prints the error of a thread.
+    "anywhere/rendezvous/launching/attendant.py",  # These two run without the package.
+    "anywhere/sockets/exit_notifier.py",
 }
 
 

@@ -17,7 +17,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
-from gossip_hvd.transport.sockets.secret import new_secret
+from gossip_hvd.anywhere.sockets.secret import new_secret
 from gpu.table import Table
 
 LIMIT = 150 * float(os.environ.get("GOSSIP_TESTS_SLOWER", "1"))

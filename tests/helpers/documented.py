@@ -69,7 +69,7 @@ METHODS = {
         "gossip_hvd.torch.core.step.torch_front.TorchGossip": GOSSIP,
         "gossip_hvd.observe.observation.Observation": ("log", "values", "reset", "close"),
         "gossip_hvd.simulate.Simulation": ("fill", "train", "step", "drain", "values"),
-        "gossip_hvd.analysis.simulation.vector.VectorSimulation": (
+        "gossip_hvd.tools.simulation.vector.VectorSimulation": (
             *("average", "disagreement", "drain", "mean", "step", "train", "values"),
         ),
     },

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import contextmanager
 from unittest import mock
 
-from gossip_hvd.engine.autotune.tuner import Tuner
-from gossip_hvd.tuning.findings import QUANTIZATION_ERROR
+from gossip_hvd.auto.findings import QUANTIZATION_ERROR
+from gossip_hvd.auto.tuner import Tuner
 
 
 @contextmanager

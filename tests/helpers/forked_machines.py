@@ -22,9 +22,9 @@ import cryptography.x509  # noqa: F401  Each fork would import it for its key.
 from launch import SLOWER
 from ports import free_port
 
-from gossip_hvd.elastic.job import MEMBERSHIP
-from gossip_hvd.transport.sockets.links import Links
-from gossip_hvd.transport.sockets.secret import new_secret
+from gossip_hvd.anywhere.elastic.job import MEMBERSHIP
+from gossip_hvd.anywhere.sockets.links import Links
+from gossip_hvd.anywhere.sockets.secret import new_secret
 
 
 @dataclass

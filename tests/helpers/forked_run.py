@@ -9,9 +9,9 @@ from pathlib import Path
 
 from forked_machines import run_job
 
-from gossip_hvd.rendezvous.run_folder import STOP, TASK, RunFolder, current_run
-from gossip_hvd.supervisor import startup
-from gossip_hvd.supervisor.injection import inject
+from gossip_hvd.anywhere.rendezvous.run_folder import STOP, TASK, RunFolder, current_run
+from gossip_hvd.anywhere.supervisor import startup
+from gossip_hvd.anywhere.supervisor.injection import inject
 
 
 def run_program(program, disks, **how):

@@ -9,7 +9,7 @@ from unittest import mock
 import numpy as np
 
 from gossip_hvd.adapter.checks import script_barrier
-from gossip_hvd.adapter.sampling import windows
+from gossip_hvd.auto.sampling import windows
 from gossip_hvd.collectives.script_calls import ScriptCalls
 from gossip_hvd.job import session
 

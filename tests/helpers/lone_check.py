@@ -7,8 +7,8 @@ from functools import partial
 from types import SimpleNamespace
 
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.adapter.sampling.sampler import StepSampler
-from gossip_hvd.adapter.sampling.windows import Window
+from gossip_hvd.auto.sampling.sampler import StepSampler
+from gossip_hvd.auto.sampling.windows import Window
 
 
 def lone_check(kind, engine=None, *, auto=False, given=(), **session):

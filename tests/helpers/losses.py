@@ -19,9 +19,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from gossip_hvd.elastic.ballot import room_for
-from gossip_hvd.elastic.service import Membership, Pace
-from gossip_hvd.elastic.view import Position, View
+from gossip_hvd.anywhere.elastic.ballot import room_for
+from gossip_hvd.anywhere.elastic.service import Membership, Pace
+from gossip_hvd.anywhere.elastic.view import Position, View
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.simulated import Switchboard
 

@@ -22,20 +22,20 @@ import numpy as np
 from losses import RESETS, Job, all_agree
 from rows import LAYOUT, OPTIMIZERS, ROWS, SEED, SLOTS, Quadratic, rate_at
 
-from gossip_hvd.analysis.simulation.prediction import Backward
+from gossip_hvd.anywhere.elastic.engine import ElasticNodes
+from gossip_hvd.anywhere.elastic.kept_state import KeepingNodes
+from gossip_hvd.anywhere.elastic.view import View
+from gossip_hvd.auto.ratio_tuner import RatioTuner
+from gossip_hvd.auto.step_times.round_timer import RoundTimer
+from gossip_hvd.auto.tuner import Tuner
 from gossip_hvd.buffer.memory import Memory, PlainMemory
-from gossip_hvd.elastic.engine import ElasticNodes
-from gossip_hvd.elastic.kept_state import KeepingNodes
-from gossip_hvd.elastic.view import View
-from gossip_hvd.engine.autotune.ratio_tuner import RatioTuner
-from gossip_hvd.engine.autotune.round_timer import RoundTimer
-from gossip_hvd.engine.autotune.tuner import Tuner
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.errors import NodeLostError
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.methods.recipes import AUTO
+from gossip_hvd.tools.simulation.prediction import Backward
 from gossip_hvd.topology.nodes import Cluster
 
 STEPS = 8

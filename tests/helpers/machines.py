@@ -14,7 +14,7 @@ import warm
 from launch import HELPERS, ROOT, SLOWER
 from ports import free_port
 
-from gossip_hvd.transport.sockets.secret import new_secret
+from gossip_hvd.anywhere.sockets.secret import new_secret
 
 UNUSED = "matplotlib pandas scipy sklearn datasets"
 """Frameworks import these if they are installed, which would double the time of a start."""

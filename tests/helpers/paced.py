@@ -7,7 +7,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from gossip_hvd import messages
-from gossip_hvd.adapter.sampling import windows
+from gossip_hvd.auto.sampling import windows
 
 
 @contextmanager

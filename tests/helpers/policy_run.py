@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from itertools import groupby
 
-from gossip_hvd.engine.autotune.step_window import StepWindow
+from gossip_hvd.auto.candidates import ExchangeConfig, HostLibrary, candidates
+from gossip_hvd.auto.evidence import Evidence
+from gossip_hvd.auto.policy import PolicyState, Review, update
+from gossip_hvd.auto.step_times.measurements import RoundTimes
+from gossip_hvd.auto.step_times.step_time import StepModel, after_first_gradient
+from gossip_hvd.auto.step_times.step_window import StepWindow
 from gossip_hvd.methods import Crossover
-from gossip_hvd.tuning.config import ExchangeConfig, HostLibrary, candidates
-from gossip_hvd.tuning.evidence import Evidence
-from gossip_hvd.tuning.measurements import RoundTimes
-from gossip_hvd.tuning.policy import PolicyState, Review, update
-from gossip_hvd.tuning.step_time import StepModel, after_first_gradient
 
 BOTH, RECIPE = ExchangeConfig("auto", "auto"), ExchangeConfig("auto", "auto", "auto")
 METHOD = RECIPE._replace(method="auto")

@@ -28,7 +28,7 @@ from repeats import Case, half
 from which_keras import KERAS
 
 from gossip_hvd.adapter import options
-from gossip_hvd.adapter.sampling import windows
+from gossip_hvd.auto.sampling import windows
 from gossip_hvd.engine.flights import backward
 from gossip_hvd.job import batching, context, session
 from gossip_hvd.transport import FAR, mpi

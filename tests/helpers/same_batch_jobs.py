@@ -11,8 +11,8 @@ import torch
 import torch._dynamo  # An optimizer imports it, which each fork would repeat.
 from forked_machines import require, run_job, say
 
-from gossip_hvd.batches import step_planner
-from gossip_hvd.loop import job_logs
+from gossip_hvd.anywhere.loop import job_logs
+from gossip_hvd.job.batches import step_planner
 
 job_logs.TIMEOUT = math.inf  # A row of logs that is dropped must fail a case, and not only slow it.
 

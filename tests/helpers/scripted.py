@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import contextmanager
 from unittest import mock
 
-from gossip_hvd.engine.autotune.tuner import Tuner
-from gossip_hvd.tuning.config import ExchangeConfig
-from gossip_hvd.tuning.policy import PolicyState
+from gossip_hvd.auto.candidates import ExchangeConfig
+from gossip_hvd.auto.policy import PolicyState
+from gossip_hvd.auto.tuner import Tuner
 
 GOSSIP = {
     "gossip": ExchangeConfig("backward", None),

@@ -7,10 +7,10 @@ from unittest import mock
 
 from benchmarks.delays import delays
 from gossip_hvd import messages
-from gossip_hvd.engine.autotune.round_timer import RoundTimer
-from gossip_hvd.engine.autotune.tuner import Tuner
+from gossip_hvd.auto.step_times.measurements import RoundTimes, StepSample
+from gossip_hvd.auto.step_times.round_timer import RoundTimer
+from gossip_hvd.auto.tuner import Tuner
 from gossip_hvd.job import session
-from gossip_hvd.tuning.measurements import RoundTimes, StepSample
 
 
 @contextmanager
@@ -47,7 +47,7 @@ def slow_link(compute: float, transfer: float):
     with (
         mock.patch.multiple(Tuner, run_round=note_options, job_model=as_large_model),
         mock.patch.multiple(RoundTimer, round_ends=end_slowly, keep_sample=keep_punctual),
-        mock.patch("gossip_hvd.tuning.policy.CHANGED_RATE", float("inf")),  # That rate is real.
+        mock.patch("gossip_hvd.auto.policy.CHANGED_RATE", float("inf")),  # That rate is real.
         mock.patch.object(messages, "inform", lambda _, text, **how: told.append(text)),
     ):
         yield told

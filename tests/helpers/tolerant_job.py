@@ -15,12 +15,12 @@ import numpy as np
 from virtual_steps import UnchangedValues
 
 from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.anywhere.elastic.engine import ElasticNodes
+from gossip_hvd.anywhere.elastic.kept_state import KeepingNodes
+from gossip_hvd.anywhere.elastic.service import Membership, Pace
+from gossip_hvd.anywhere.elastic.view import View
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import PlainMemory
-from gossip_hvd.elastic.engine import ElasticNodes
-from gossip_hvd.elastic.kept_state import KeepingNodes
-from gossip_hvd.elastic.service import Membership, Pace
-from gossip_hvd.elastic.view import View
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.methods.drift_correction import DriftCorrection

@@ -8,11 +8,13 @@ import numpy as np
 from virtual_steps import FORWARD, UnchangedValues
 
 from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.auto.candidates import ExchangeConfig
+from gossip_hvd.auto.model_group import JobTuners
+from gossip_hvd.auto.policy import TRIAL
+from gossip_hvd.auto.step_times.processor import CpuTimes
+from gossip_hvd.auto.step_times.round_timer import RoundTimer
+from gossip_hvd.auto.tuner import AutoOptions, Tuner
 from gossip_hvd.buffer.layout import Field, Layout
-from gossip_hvd.engine.autotune.model_group import JobTuners
-from gossip_hvd.engine.autotune.processor import CpuTimes
-from gossip_hvd.engine.autotune.round_timer import RoundTimer
-from gossip_hvd.engine.autotune.tuner import AutoOptions, Tuner
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, plain_name
@@ -20,8 +22,6 @@ from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.simulated import Switchboard
 from gossip_hvd.transport.virtual_network import VirtualNetwork
-from gossip_hvd.tuning.config import ExchangeConfig
-from gossip_hvd.tuning.policy import TRIAL
 
 BOTH = ExchangeConfig("auto", "auto")
 RECIPE = ExchangeConfig("auto", "auto", "auto")

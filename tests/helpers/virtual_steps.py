@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.auto.ratio_tuner import RatioTuner
+from gossip_hvd.auto.step_times.round_timer import RoundTimer
+from gossip_hvd.auto.tuner import Tuner
 from gossip_hvd.buffer.layout import Field, Layout
-from gossip_hvd.engine.autotune.ratio_tuner import RatioTuner
-from gossip_hvd.engine.autotune.round_timer import RoundTimer
-from gossip_hvd.engine.autotune.tuner import Tuner
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation

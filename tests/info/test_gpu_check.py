@@ -8,8 +8,8 @@ import pytest
 from launch import launch
 from ranks import Job, on_ranks
 
-from gossip_hvd.info.gpu_check import check_gpu, select_gpu
-from gossip_hvd.info.report import horovod_lines
+from gossip_hvd.tools.info.gpu_check import check_gpu, select_gpu
+from gossip_hvd.tools.info.report import horovod_lines
 
 NAMES = ["NVIDIA H200"]
 
@@ -71,7 +71,7 @@ def test_the_report_says_for_each_framework_where_gpu_tensors_are_averaged():
 def test_keras_takes_its_steps_and_notices_that_they_were_on_the_cpu(me):
     from unittest import mock
 
-    from gossip_hvd.tensorflow.keras import selftest
+    from gossip_hvd.tools.info.selftests import with_keras as selftest
 
     if selftest.GPUS.count():
         return  # There the self-test itself is the test.
@@ -82,7 +82,7 @@ def test_keras_takes_its_steps_and_notices_that_they_were_on_the_cpu(me):
 
 
 UNDER_TORCHRUN = """
-from gossip_hvd.torch.selftests import with_ddp
+from gossip_hvd.tools.info.selftests import with_ddp
 with_ddp.STEPS = 60
 with with_ddp.process_group(2):
     for node_size in (1, 2):

@@ -13,10 +13,10 @@ import mpi4py
 import pytest
 
 from gossip_hvd.cli import main
-from gossip_hvd.info import check as checks
-from gossip_hvd.info import report as reports
-from gossip_hvd.info.check import Finding, check, summary
-from gossip_hvd.info.launch import gpus, launch_lines
+from gossip_hvd.tools.info import check as checks
+from gossip_hvd.tools.info import report as reports
+from gossip_hvd.tools.info.check import Finding, check, summary
+from gossip_hvd.tools.info.launch import gpus, launch_lines
 from gossip_hvd.transport.mpi.implementations import SUPPORTED
 
 
@@ -187,7 +187,7 @@ def test_a_failure_is_counted_and_is_the_exit_code(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     found = [Finding("one", "ok", ""), Finding("two", "FAIL", "why"), Finding("GPU", "none", "")]
-    monkeypatch.setattr("gossip_hvd.commands.info.check", lambda ranks: found)
+    monkeypatch.setattr("gossip_hvd.tools.commands.info.check", lambda ranks: found)
     assert main(["info", "--check"]) == 1
     assert "1 of 3 failed" in capsys.readouterr().out
     assert "all that was tried works" in summary(found[:1], 1.0)

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from gossip_hvd.loop.trainer_settings import comparable, describe_differences
+from gossip_hvd.anywhere.loop.trainer_settings import comparable, describe_differences
 
 
 class Schedule(enum.Enum):

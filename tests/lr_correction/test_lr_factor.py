@@ -5,18 +5,18 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from gossip_hvd.analysis.simulation.optimizers import Adam
 from gossip_hvd.buffer.sampling import STEP_TENSORS, STEP_VALUES
-from gossip_hvd.lr_correction.factor import (
+from gossip_hvd.engine.lr_correction.factor import (
     LONGEST_RELATIVE_STEP,
     Estimate,
     is_measured,
     updated_estimate,
 )
-from gossip_hvd.lr_correction.history import measure_history
-from gossip_hvd.lr_correction.response import LINEAR, NORMALIZED, StepResponse
-from gossip_hvd.lr_correction.sample import NO_SAMPLE, pack_sample, relative_step_size
+from gossip_hvd.engine.lr_correction.history import measure_history
+from gossip_hvd.engine.lr_correction.response import LINEAR, NORMALIZED, StepResponse
+from gossip_hvd.engine.lr_correction.sample import NO_SAMPLE, pack_sample, relative_step_size
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
+from gossip_hvd.tools.simulation.optimizers import Adam
 
 SIZES = [1000] * STEP_TENSORS
 

@@ -10,8 +10,6 @@ import pytest
 from rows import MU, ROWS, SLOTS, STEPS, Quadratic, simulation, train_both, vectorised
 
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.analysis.costs.loads import load_of
-from gossip_hvd.analysis.simulation.optimizers import SGD, Adam, Optimizer
 from gossip_hvd.compression.modulo import ROW, WIDTHS
 from gossip_hvd.costs import Job
 from gossip_hvd.engine.saving.state import checked, plain_state, set_state
@@ -30,6 +28,8 @@ from gossip_hvd.methods import (
 )
 from gossip_hvd.methods.recipes import RECIPES, take_recipe
 from gossip_hvd.simulate import VectorSimulation
+from gossip_hvd.tools.costs.loads import load_of
+from gossip_hvd.tools.simulation.optimizers import SGD, Adam, Optimizer
 from gossip_hvd.topology import Ring
 
 timings = pytest.mark.parametrize("timing", ["atc", "awc"])

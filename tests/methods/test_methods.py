@@ -41,7 +41,6 @@ from rows import (
     vectorised,
 )
 
-from gossip_hvd.analysis.simulation.vector import VectorSimulation
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import (
@@ -70,6 +69,7 @@ from gossip_hvd.methods import (
 from gossip_hvd.methods.contract import Context
 from gossip_hvd.methods.plan import MOMENTUM, WEIGHTS
 from gossip_hvd.simulate import Simulation
+from gossip_hvd.tools.simulation.vector import VectorSimulation
 from gossip_hvd.topology import (
     TOPOLOGIES,
     BaseGraph,

@@ -11,7 +11,6 @@ import pytest
 from rows import cluster_of
 
 from gossip_hvd.adapter.options import choose
-from gossip_hvd.analysis.simulation.optimizers import SGD
 from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.mixing import Array, dtype_of
@@ -20,6 +19,7 @@ from gossip_hvd.errors import ConfigError, NotFiniteError
 from gossip_hvd.methods import Pull, Schedule, Sparse
 from gossip_hvd.methods.contract import Arrival, Context
 from gossip_hvd.simulate import Simulation, VectorSimulation
+from gossip_hvd.tools.simulation.optimizers import SGD
 from gossip_hvd.transport.traffic import Traffic
 
 BLOCKS = 10

@@ -12,7 +12,7 @@ from rows import SIZES, SLOTS, cluster_of, sgd
 from test_saved import resumed
 
 from gossip_hvd import seeded_random
-from gossip_hvd.analysis.simulation.clock import Clock
+from gossip_hvd.auto.step_times.step_time import SPLITTING
 from gossip_hvd.buffer.calm import RARE, Calm
 from gossip_hvd.buffer.directions import FLOOR, MU
 from gossip_hvd.buffer.layout import Field, Layout
@@ -27,8 +27,8 @@ from gossip_hvd.methods import AllReduce, RoundedAllReduce, Schedule, SplitAllRe
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.methods.recipes import take_recipe
 from gossip_hvd.simulate import Simulation, VectorSimulation
+from gossip_hvd.tools.simulation.clock import Clock
 from gossip_hvd.transport.simulated import HARMLESS, Faults
-from gossip_hvd.tuning.step_time import SPLITTING
 
 SHAPES = ((48, 64), (32,), (64, 8, 3, 2), (4, 8))
 WIDE, CONVOLUTION = slice(0, 3072), slice(3104, 6176)

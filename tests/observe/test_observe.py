@@ -13,10 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.late_simulated import LateJob, VirtualRun
-from gossip_hvd.analysis.report.pairs import messages, pairs
-from gossip_hvd.analysis.report.report import Report
-from gossip_hvd.analysis.report.run import Run, read_run
-from gossip_hvd.analysis.report.trace import HOROVOD, lanes, trace
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.cli import main
 from gossip_hvd.errors import ConfigError
@@ -31,6 +27,10 @@ from gossip_hvd.observe.lines import Lines, RunError, path_of, read_lines
 from gossip_hvd.observe.model import ObservedModel
 from gossip_hvd.observe.observation import Wanted
 from gossip_hvd.simulate import Simulation
+from gossip_hvd.tools.report.pairs import messages, pairs
+from gossip_hvd.tools.report.report import Report
+from gossip_hvd.tools.report.run import Run, read_run
+from gossip_hvd.tools.report.trace import HOROVOD, lanes, trace
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.recorder import Recorder
 from gossip_hvd.transport.simulated import Switchboard
@@ -412,7 +412,9 @@ def test_the_command_writes_a_page_pictures_and_a_trace(
 
 @pytest.mark.extended
 def test_runs_of_one_name_stay_apart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip_hvd.commands.report.pictures", lambda *_: None)  # saves seconds
+    monkeypatch.setattr(
+        "gossip_hvd.tools.commands.report.pictures", lambda *_: None
+    )  # saves seconds
     folders = [tmp_path / "first/a", tmp_path / "second/a"]
     for folder in folders:
         observed(folder, Crossover(), 1)

@@ -31,9 +31,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 from torch.utils.data import DataLoader
 
-from gossip_hvd.analysis.simulation.optimizers import Adam
 from gossip_hvd.methods import Crossover
 from gossip_hvd.simulate import DriftCorrection, VectorSimulation
+from gossip_hvd.tools.simulation.optimizers import Adam
 from gossip_hvd.torch import accelerate, ddp, lightning
 from gossip_hvd.torch.transformers import attach
 

@@ -26,11 +26,11 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import (
 from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd import ConfigError
+from gossip_hvd.auto.probing import TIMED_STEPS
 from gossip_hvd.job import session
 from gossip_hvd.job.ranks import node, node_size, nodes
 from gossip_hvd.methods.registry import METHODS
 from gossip_hvd.torch import ddp
-from gossip_hvd.tuning.probing import TIMED_STEPS
 
 FOLDER = Path(sys.argv[1])
 CHECKS: dict[str, Callable[[], object]] = {}

@@ -8,7 +8,7 @@ import torch
 import transformers
 from slow_link import slow_link
 
-from gossip_hvd.adapter import gossip_permit
+from gossip_hvd.auto import gossip_permit
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values

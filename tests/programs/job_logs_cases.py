@@ -8,9 +8,9 @@ import torch
 import torch._dynamo  # An optimizer imports it, which each fork would repeat.
 from forked_machines import die, main, require, run_job, say
 
+from gossip_hvd.anywhere.loop import job_logs
 from gossip_hvd.failures.waits import while_waiting
 from gossip_hvd.job import session
-from gossip_hvd.loop import job_logs
 from gossip_hvd.torch import ddp
 
 job_logs.TIMEOUT = math.inf

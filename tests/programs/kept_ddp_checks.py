@@ -8,9 +8,9 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from gossip_hvd.anywhere.ddp import wrappers as ddp_wrappers
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.torch import ddp
-from gossip_hvd.torch.ddp import wrappers as ddp_wrappers
 
 dist.init_process_group("gloo")
 SCALE = 2 * dist.get_world_size() / 3  # Unequal nodes weigh their gradients.

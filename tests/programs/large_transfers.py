@@ -8,9 +8,9 @@ from forked_machines import die, main, require, run_job, say
 
 from benchmarks.gossiping import gossiping
 from gossip_hvd.adapter import furthest
+from gossip_hvd.anywhere.elastic import state_sender
+from gossip_hvd.anywhere.terminal import screen
 from gossip_hvd.buffer import pieces
-from gossip_hvd.elastic import state_sender
-from gossip_hvd.terminal import screen
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.operations.digests import digest_of
 

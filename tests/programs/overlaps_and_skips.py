@@ -14,8 +14,8 @@ from lightning.pytorch.plugins import MixedPrecision
 from same_batch_jobs import EXACT, plain_and_job, require_same_weights, say_weights
 from torch.utils.data import DataLoader, Subset, SubsetRandomSampler, default_collate
 
-import gossip_hvd.torch.trainers.automatic.hugging_face
-import gossip_hvd.torch.trainers.automatic.lightning  # noqa: F401 - once for all machines
+import gossip_hvd.anywhere.trainers.automatic.hugging_face
+import gossip_hvd.anywhere.trainers.automatic.lightning  # noqa: F401 - once for all machines
 from benchmarks.gossiping import gossiping
 from gossip_hvd.torch.lightning import GossipCallback
 from gossip_hvd.torch.transformers import attach

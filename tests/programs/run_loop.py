@@ -11,7 +11,7 @@ model = torch.nn.Linear(256, 64)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 steps = range(3 if "briefly" in sys.argv else 100_000)
 if "attaches" in sys.argv:
-    from gossip_hvd.adapter.sampling import windows
+    from gossip_hvd.auto.sampling import windows
     from gossip_hvd.torch import ddp
 
     windows.FIRST_WINDOWS = (0.5,)

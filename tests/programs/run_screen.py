@@ -11,8 +11,8 @@ from pathlib import Path
 
 import torch
 
-from gossip_hvd.adapter.sampling import windows
-from gossip_hvd.elastic import new_nodes
+from gossip_hvd.anywhere.elastic import new_nodes
+from gossip_hvd.auto.sampling import windows
 
 windows.FIRST_WINDOWS = (0.3,)
 windows.TIMED_SECONDS = 0.3

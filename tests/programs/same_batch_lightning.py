@@ -22,9 +22,9 @@ from same_batch_jobs import (
 )
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
-from gossip_hvd.batches.sample_weight import sample_weight_of
+from gossip_hvd.anywhere.data import random_state
 from gossip_hvd.job import session
-from gossip_hvd.torch.core.data import random_state
+from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.torch.lightning import GossipCallback
 
 POINTS = torch.randn(48, 4, generator=torch.Generator().manual_seed(1))

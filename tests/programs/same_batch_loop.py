@@ -25,8 +25,8 @@ from same_batch_jobs import (
 )
 from torch.utils.data import DataLoader, TensorDataset, random_split
 
-from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.job import session
+from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.torch import ddp
 
 HAS_ACCELERATE = bool(find_spec("accelerate"))

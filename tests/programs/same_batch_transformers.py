@@ -26,10 +26,10 @@ from torch.nn.functional import cross_entropy
 from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
-from gossip_hvd.batches.sample_weight import sample_weight_of
+from gossip_hvd.anywhere.data import deferred
+from gossip_hvd.anywhere.trainers.hugging_face import losses
 from gossip_hvd.job import session
-from gossip_hvd.torch.core.data import deferred
-from gossip_hvd.torch.trainers.hugging_face import losses
+from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.torch.transformers import attach
 
 

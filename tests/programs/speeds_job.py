@@ -13,8 +13,8 @@ sys.modules.update(horovod=None, mpi4py=None)
 import torch  # noqa: E402
 from torch.utils.data import DataLoader, TensorDataset  # noqa: E402
 
-from gossip_hvd.batches.sample_weight import sample_weight_of  # noqa: E402
 from gossip_hvd.job import session  # noqa: E402
+from gossip_hvd.job.batches.sample_weight import sample_weight_of  # noqa: E402
 from gossip_hvd.torch import ddp  # noqa: E402
 
 AFTER_RETURN = 24

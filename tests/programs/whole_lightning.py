@@ -12,9 +12,6 @@ from lightning.pytorch.callbacks import LearningRateFinder, ModelCheckpoint
 from lightning.pytorch.tuner import Tuner
 from torch.utils.data import DataLoader
 
-import gossip_hvd.torch.lightning
-import gossip_hvd.torch.trainers.automatic.lightning  # noqa: F401 - once for all machines
-
 ROWS = torch.arange(96.0)
 
 

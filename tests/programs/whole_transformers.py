@@ -11,7 +11,7 @@ from forked_machines import main, require, say
 from forked_run import digest, run_program, type_stop
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
-import gossip_hvd.torch.trainers.automatic.hugging_face  # noqa: F401 - once for all machines
+import gossip_hvd.anywhere.trainers.automatic.hugging_face  # noqa: F401 - once for all machines
 
 DATA = [{"x": torch.full((4,), i / 64)} for i in range(64)]
 

@@ -26,7 +26,7 @@ from benchmarks.kinds.cases import (
 from benchmarks.kinds.seconds import LAG, speed_up, timed_cases
 from benchmarks.papers.cases import Case, read_runs, store_run
 from benchmarks.papers.entrants import DEFAULT
-from gossip_hvd.tuning.steps_needed import LONG_RUN_STEPS
+from gossip_hvd.auto.steps_needed import LONG_RUN_STEPS
 from tools.tables import outdated
 
 CHOICES = [["allreduce", 4], ["accurate", 100], ["five-levels", LONG - 104]]

@@ -10,7 +10,7 @@ import pytest
 from launch import PROGRAMS, ROOT
 from slurm import running_cluster, wait_until
 
-from gossip_hvd.transport.sockets.secret import new_secret
+from gossip_hvd.anywhere.sockets.secret import new_secret
 
 pytestmark = [pytest.mark.slurm, pytest.mark.slow]
 
@@ -200,7 +200,7 @@ def test_a_requeued_run_resumes(slurm, tmp_path, library):
 MEETS = """
 import os, pathlib, socket, sys, time
 from gossip_hvd.job.agreement import gather_values
-from gossip_hvd.job.bare import bare_job
+from gossip_hvd.tools.bare_job import bare_job
 while socket.gethostname() in sys.argv[2:] and not pathlib.Path("go").exists():
     time.sleep(0.1)
 with bare_job() as (world, _):

@@ -20,8 +20,8 @@ from benchmarks.studies.results import FOLDER, Results
 from benchmarks.studies.sparse import SPARSE_IMAGES
 from benchmarks.studies.sparse_rivals import PowerSGD, SparseLoCo
 from benchmarks.studies.sparse_scaling import SCALING_TEXT
-from gossip_hvd.analysis.simulation.optimizers import SGD
 from gossip_hvd.cli import main
+from gossip_hvd.tools.simulation.optimizers import SGD
 from tools.tables import outdated
 
 

@@ -10,8 +10,7 @@ from machines import Machines
 from ports import free_port
 from run_commands import RunMachines
 
-from gossip_hvd.job.environment import variables
-from gossip_hvd.rendezvous.identity import (
+from gossip_hvd.anywhere.rendezvous.identity import (
     GRACE_PERIOD,
     IDENTITY,
     Admission,
@@ -21,6 +20,7 @@ from gossip_hvd.rendezvous.identity import (
     while_running,
     with_partners,
 )
+from gossip_hvd.job.environment import variables
 
 
 def slurm(job=None, hosts=0, step=None, tasks=0):
@@ -97,8 +97,8 @@ def test_a_sweep_stays_apart_while_one_of_its_jobs_lacks_a_machine():
 MEETS = """
 import os
 from gossip_hvd.job.agreement import gather_values
-from gossip_hvd.job.bare import bare_job
-from gossip_hvd.rendezvous import identity
+from gossip_hvd.tools.bare_job import bare_job
+from gossip_hvd.anywhere.rendezvous import identity
 identity.GRACE_PERIOD = 0.1
 with bare_job() as (world, _):
     print("jobs", *sorted(gather_values(world, os.environ["SLURM_JOB_ID"], "test")), flush=True)

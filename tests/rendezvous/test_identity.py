@@ -9,8 +9,8 @@ from launch import PROGRAMS
 from machines import Machines
 from ports import free_port
 
+from gossip_hvd.anywhere.rendezvous.identity import IDENTITY, read_identity, reject_other_job
 from gossip_hvd.job.environment import variables
-from gossip_hvd.rendezvous.identity import IDENTITY, read_identity, reject_other_job
 from gossip_hvd.settings import setting
 
 
@@ -84,8 +84,8 @@ def test_any_text_names_a_job() -> None:
 MEETS = """
 import os
 from gossip_hvd.job.agreement import gather_values
-from gossip_hvd.job.bare import bare_job
-from gossip_hvd.rendezvous import port
+from gossip_hvd.tools.bare_job import bare_job
+from gossip_hvd.anywhere.rendezvous import port
 port._needs_the_port = lambda address: True  # as on the first machine; loopback may be a tunnel
 port.RELEASE_TIMEOUT = 60.0
 with bare_job() as (world, _):

@@ -90,8 +90,8 @@ def test_nodes_receive_settings_and_arguments_and_their_output_is_shown(
 
 
 BEGINS = """
-from gossip_hvd.rendezvous.arrival import arrive
-from gossip_hvd.transport.sockets.communicator import Network
+from gossip_hvd.anywhere.rendezvous.arrival import arrive
+from gossip_hvd.anywhere.sockets.communicator import Network
 alone = Network.alone()
 print("begins without", *arrive(alone, alone.COMM_WORLD, "continue").links.ended(1))
 """

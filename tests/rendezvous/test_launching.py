@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 from launch import MARK, ROOT, SLOWER, _left
 
+from gossip_hvd.anywhere.rendezvous.launching import attendant, survey
+from gossip_hvd.anywhere.rendezvous.launching.hosts import Host, read_hosts
 from gossip_hvd.cli import main
-from gossip_hvd.rendezvous.launching import attendant, survey
-from gossip_hvd.rendezvous.launching.hosts import Host, read_hosts
 
 SSH = """#!/bin/sh
 while [ $# -gt 2 ]; do shift; done
@@ -114,10 +114,10 @@ if sys.argv[1] == "unreachable":
         one if f"{node}" == os.environ["GOSSIP_HVD_NODE"] else sys.argv[2]
         for node, one in enumerate(os.environ["GOSSIP_HVD_NODES"].split(","))
     )
-    from gossip_hvd.rendezvous import connectivity
+    from gossip_hvd.anywhere.rendezvous import connectivity
     connectivity.GRACE = -4.0
-from gossip_hvd.rendezvous.arrival import arrive
-from gossip_hvd.transport.sockets.communicator import Network
+from gossip_hvd.anywhere.rendezvous.arrival import arrive
+from gossip_hvd.anywhere.sockets.communicator import Network
 alone = Network.alone()
 links = arrive(alone, alone.COMM_WORLD, "continue").links
 assert links.server.tls

@@ -17,18 +17,18 @@ from launch import SLOWER, launch
 from machines import Machines
 from relay import Relay
 
+from gossip_hvd.anywhere.rendezvous import connectivity, meeting, port
+from gossip_hvd.anywhere.rendezvous.arrival import arrive
+from gossip_hvd.anywhere.rendezvous.launching.secret import launch_secret
+from gossip_hvd.anywhere.rendezvous.meeting import Meeting
+from gossip_hvd.anywhere.sockets.channel import ask
+from gossip_hvd.anywhere.sockets.communicator import Network
+from gossip_hvd.anywhere.sockets.connect import Mesh
+from gossip_hvd.anywhere.sockets.secret import new_secret, tls_of
+from gossip_hvd.anywhere.sockets.server import Server
 from gossip_hvd.cli import main
 from gossip_hvd.errors import ConfigError, NoJobError, PeerLostError
-from gossip_hvd.rendezvous import connectivity, meeting, port
-from gossip_hvd.rendezvous.arrival import arrive
-from gossip_hvd.rendezvous.launching.secret import launch_secret
-from gossip_hvd.rendezvous.meeting import Meeting
 from gossip_hvd.settings import setting, shared_settings
-from gossip_hvd.transport.sockets.channel import ask
-from gossip_hvd.transport.sockets.communicator import Network
-from gossip_hvd.transport.sockets.connect import Mesh
-from gossip_hvd.transport.sockets.secret import new_secret, tls_of
-from gossip_hvd.transport.sockets.server import Server
 
 SECRET = new_secret()
 LONG = 30 * SLOWER
@@ -166,10 +166,10 @@ def test_a_long_wait_names_its_likely_causes(stack, capfd, monkeypatch, pool) ->
 
 ARRIVES = """
 import os
-from gossip_hvd.rendezvous import port
-from gossip_hvd.rendezvous.arrival import arrive
+from gossip_hvd.anywhere.rendezvous import port
+from gossip_hvd.anywhere.rendezvous.arrival import arrive
 from gossip_hvd.transport import mpi
-from gossip_hvd.transport.sockets.communicator import Network
+from gossip_hvd.anywhere.sockets.communicator import Network
 port.RELEASE_TIMEOUT = 0.0
 MPI = mpi.start() if "UNDER_MPI" in os.environ else Network.alone()
 arrival = arrive(MPI, MPI.COMM_WORLD, "continue")
@@ -211,7 +211,7 @@ def test_two_ranks_share_a_port_on_all_ipv6_interfaces() -> None:
 
 TASK_OF_SRUN = """
 from gossip_hvd.job.environment import refuse_other_launchers, start_mpi
-from gossip_hvd.job.met import meet_others
+from gossip_hvd.anywhere.rendezvous.met import meet_others
 MPI = start_mpi()
 refuse_other_launchers(MPI.COMM_WORLD.Get_size())
 print("ranks", meet_others(MPI, MPI.COMM_WORLD)[0].COMM_WORLD.Get_size(), flush=True)

@@ -82,8 +82,8 @@ def launch_on(net, machines, folder, program, *arguments):
 
 ARRIVES = """
 import os
-from gossip_hvd.rendezvous.arrival import arrive
-from gossip_hvd.transport.sockets.communicator import Network
+from gossip_hvd.anywhere.rendezvous.arrival import arrive
+from gossip_hvd.anywhere.sockets.communicator import Network
 alone = Network.alone()
 os.write(1, b"arrives\\n")
 arrive(alone, alone.COMM_WORLD, "continue")
@@ -170,7 +170,9 @@ def test_no_weight_is_in_a_capture_of_the_link(tmp_path):
         assert machines.settings["SECRET"].encode() not in captured
         return sum(row[:2].tobytes() in captured for row in rows)
 
-    without_tls = "from gossip_hvd.rendezvous import arrival; arrival.tls_of = lambda _: None"
+    without_tls = (
+        "from gossip_hvd.anywhere.rendezvous import arrival; arrival.tls_of = lambda _: None"
+    )
     with Internet("open") as net:
         assert weights_in_capture(net, tmp_path / "encrypted") == 0
         assert weights_in_capture(net, tmp_path / "plain", prelude=without_tls) > 500

@@ -20,12 +20,12 @@ from launch import MARK, ROOT, SLOWER, processes
 from ports import free_port
 from run_commands import RUN, RunMachines
 
+from gossip_hvd.anywhere.supervisor import secret, startup
+from gossip_hvd.anywhere.supervisor.command_check import require_command
+from gossip_hvd.anywhere.supervisor.injection import inject
 from gossip_hvd.cli import main
-from gossip_hvd.commands import run
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.supervisor import secret, startup
-from gossip_hvd.supervisor.command_check import require_command
-from gossip_hvd.supervisor.injection import inject
+from gossip_hvd.tools.commands import run
 
 slow = pytest.mark.slow
 
@@ -206,8 +206,8 @@ def test_a_patch_release_of_torch_is_accepted_and_the_program_knows_what_to_igno
 
 MEETS = """
 import os, time
-from gossip_hvd.rendezvous.arrival import arrive
-from gossip_hvd.transport.sockets.communicator import Network
+from gossip_hvd.anywhere.rendezvous.arrival import arrive
+from gossip_hvd.anywhere.sockets.communicator import Network
 if os.path.exists("crashes"):
     os.unlink("crashes")
     import no_such_module

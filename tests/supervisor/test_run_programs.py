@@ -9,7 +9,7 @@ from launch import ROOT, SLOWER
 
 from benchmarks.programs.programs import PROGRAMS, pretrained
 from benchmarks.programs.trial import BATCH, STEPS, try_program
-from gossip_hvd.torch.trainers.automatic.training import MARKER
+from gossip_hvd.anywhere.trainers.automatic.training import MARKER
 
 pytestmark = pytest.mark.slow
 

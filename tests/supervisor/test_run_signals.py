@@ -28,8 +28,8 @@ def _without_nohup():
 
 HANDLES = """
 import os, signal, time
-from gossip_hvd.rendezvous.arrival import arrive
-from gossip_hvd.transport.sockets.communicator import Network
+from gossip_hvd.anywhere.rendezvous.arrival import arrive
+from gossip_hvd.anywhere.sockets.communicator import Network
 alone = Network.alone()
 arrival = arrive(alone, alone.COMM_WORLD, "continue")  # It starts an exit notifier.
 for name in "USR1 USR2 TERM HUP ALRM XCPU".split():

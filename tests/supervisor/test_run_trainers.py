@@ -13,7 +13,7 @@ from installed import needs
 from launch import HELPERS, PROGRAMS, ROOT, run_cases
 from run_commands import RunMachines
 
-from gossip_hvd.torch.trainers.automatic.training import MARKER
+from gossip_hvd.anywhere.trainers.automatic.training import MARKER
 
 pytestmark = pytest.mark.slow
 

@@ -14,10 +14,10 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from gossip_hvd.anywhere.rendezvous.run_folder import REFUSED, STOP, TASK, UNFINISHED, RunFolder
+from gossip_hvd.anywhere.trainers.automatic.beginning import begin_training
+from gossip_hvd.anywhere.trainers.automatic.training import MARKER, Training
 from gossip_hvd.job import session
-from gossip_hvd.rendezvous.run_folder import REFUSED, STOP, TASK, UNFINISHED, RunFolder
-from gossip_hvd.torch.trainers.automatic.beginning import begin_training
-from gossip_hvd.torch.trainers.automatic.training import MARKER, Training
 
 
 @pytest.fixture

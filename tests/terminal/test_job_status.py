@@ -9,13 +9,13 @@ import logging
 import pytest
 
 from gossip_hvd import messages
+from gossip_hvd.anywhere.rendezvous.run_folder import TASK, new_run_folder
+from gossip_hvd.anywhere.supervisor.display import end_line
+from gossip_hvd.anywhere.terminal import screen, totals
+from gossip_hvd.anywhere.terminal.status import job_status, machine_report, step_seconds_alone
+from gossip_hvd.anywhere.terminal.status_lines import status_line
 from gossip_hvd.cli import main
-from gossip_hvd.messages.streams import say
-from gossip_hvd.rendezvous.run_folder import TASK, new_run_folder
-from gossip_hvd.supervisor.display import end_line
-from gossip_hvd.terminal import screen, totals
-from gossip_hvd.terminal.status import job_status, machine_report, step_seconds_alone
-from gossip_hvd.terminal.status_lines import status_line
+from gossip_hvd.output_streams import say
 
 
 def rank(number, samples, compute, step=2.0):

@@ -12,9 +12,9 @@ from launch import SLOWER
 from machines import Machines, warm_python
 from test_reconnecting import pair, stack, until  # noqa: F401
 
-from gossip_hvd.transport.sockets.emulation import EmulatedUplink
-from gossip_hvd.transport.sockets.links import Links, SocketPost
-from gossip_hvd.transport.sockets.streams import HEARTBEATS
+from gossip_hvd.anywhere.sockets.emulation import EmulatedUplink
+from gossip_hvd.anywhere.sockets.links import Links, SocketPost
+from gossip_hvd.anywhere.sockets.streams import HEARTBEATS
 
 # ruff: noqa: F811 - the fixture is imported
 

@@ -11,11 +11,11 @@ import time
 import pytest
 from launch import ROOT, SLOWER, environment
 
+from gossip_hvd.anywhere.rendezvous.launching.hosts import for_one_machine
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures import children
-from gossip_hvd.job.bare import launched
 from gossip_hvd.job.environment import _cores, several_ranks
-from gossip_hvd.rendezvous.launching.hosts import for_one_machine
+from gossip_hvd.tools.bare_job import launched
 from gossip_hvd.transport.mpi import Post, implementations
 
 CORES = _cores(os.sched_getaffinity(0))
@@ -92,7 +92,7 @@ def test_launch_binds_no_rank_and_stays_on_its_host_in_an_allocation(plain, rank
     ("binding", "one_core", "warnings"), [("core", False, 1), ("none", False, 0), ("none", True, 0)]
 )
 def test_ranks_that_their_launcher_has_bound_warn_once(plain, binding, one_core, warnings):
-    program = "from gossip_hvd.job.bare import bare_job\nwith bare_job(): pass"
+    program = "from gossip_hvd.tools.bare_job import bare_job\nwith bare_job(): pass"
     command = ["taskset", "-c", f"{min(os.sched_getaffinity(0))}"] * one_core
     command += ["mpirun", "-np", "2", "--bind-to", binding, "sh", "-c", '"$@"; exit', "sh"]
     command += [sys.executable, "-c", program]

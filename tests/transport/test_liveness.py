@@ -13,16 +13,16 @@ import pytest
 from launch import ROOT, SLOWER
 from test_reconnecting import JOB, TWO, after, listener, pair, stack, until  # noqa: F401
 
-from gossip_hvd.elastic.service import Membership, Pace
-from gossip_hvd.rendezvous.launching import survey
-from gossip_hvd.rendezvous.launching.hosts import Host
-from gossip_hvd.transport.sockets.channel import Channel
-from gossip_hvd.transport.sockets.connect import Mesh
-from gossip_hvd.transport.sockets.exit_notifier import beat
-from gossip_hvd.transport.sockets.liveness import BeatReader
-from gossip_hvd.transport.sockets.secret import tls_of
-from gossip_hvd.transport.sockets.server import Server
-from gossip_hvd.transport.sockets.streams import HEARTBEATS
+from gossip_hvd.anywhere.elastic.service import Membership, Pace
+from gossip_hvd.anywhere.rendezvous.launching import survey
+from gossip_hvd.anywhere.rendezvous.launching.hosts import Host
+from gossip_hvd.anywhere.sockets.channel import Channel
+from gossip_hvd.anywhere.sockets.connect import Mesh
+from gossip_hvd.anywhere.sockets.exit_notifier import beat
+from gossip_hvd.anywhere.sockets.liveness import BeatReader
+from gossip_hvd.anywhere.sockets.secret import tls_of
+from gossip_hvd.anywhere.sockets.server import Server
+from gossip_hvd.anywhere.sockets.streams import HEARTBEATS
 
 # ruff: noqa: F811 - the fixture is imported
 
@@ -30,9 +30,9 @@ SECRET = "a secret that is long enough for a test"
 
 RANK = f"""
 import ctypes, resource, socket, sys, time
-from gossip_hvd.transport.sockets.connect import Mesh
-from gossip_hvd.transport.sockets.secret import tls_of
-from gossip_hvd.transport.sockets.server import Server
+from gossip_hvd.anywhere.sockets.connect import Mesh
+from gossip_hvd.anywhere.sockets.secret import tls_of
+from gossip_hvd.anywhere.sockets.server import Server
 resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))  # No byte can be written to any file.
 server = Server(socket.socket(fileno=int(sys.argv[1])), {JOB}, tls=tls_of({SECRET!r}))
 mesh = Mesh(0, {{0: server.address, 1: ("127.0.0.1", int(sys.argv[2]))}}, {JOB}, server)

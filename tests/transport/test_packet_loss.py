@@ -18,11 +18,11 @@ from test_reconnecting import listener, pair, stack, until  # noqa: F401
 from benchmarks import packet_loss as benchmark
 from benchmarks.testbed import Testbed, TestbedError
 from benchmarks.testbed.__main__ import fraction
+from gossip_hvd.anywhere.sockets import connect, links
+from gossip_hvd.anywhere.sockets.connect import LOSSY_BULK_STREAMS
+from gossip_hvd.anywhere.sockets.streams import FRAME, SHORT_FRAME
 from gossip_hvd.transport import packet_loss, tcp
 from gossip_hvd.transport.packet_loss import LossMonitor, MpiLossMonitor
-from gossip_hvd.transport.sockets import connect, links
-from gossip_hvd.transport.sockets.connect import LOSSY_BULK_STREAMS
-from gossip_hvd.transport.sockets.streams import FRAME, SHORT_FRAME
 from gossip_hvd.transport.tcp import TcpInfo
 
 # ruff: noqa: F811 - the fixture is imported
@@ -191,7 +191,7 @@ def test_sockets_on_a_real_link(loss, way, algorithm, connections, monkeypatch) 
 
 
 UNDER_MPI = """
-from gossip_hvd.job.bare import bare_job
+from gossip_hvd.tools.bare_job import bare_job
 from gossip_hvd.transport.tcp import borrowed, congestion_control
 with bare_job() as (world, _):
     for _ in range(6):

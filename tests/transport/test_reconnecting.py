@@ -18,14 +18,13 @@ import pytest
 from launch import ROOT, SLOWER
 from relay import EOF, RESET, Relay
 
-from gossip_hvd.elastic.service import Membership, Pace
-from gossip_hvd.elastic.view import View
-from gossip_hvd.errors import PeerLostError
-from gossip_hvd.transport.sockets import channel, connect, server
-from gossip_hvd.transport.sockets.connect import BULK_STREAMS, Mesh
-from gossip_hvd.transport.sockets.links import Links, SocketPost
-from gossip_hvd.transport.sockets.server import Server, ask
-from gossip_hvd.transport.sockets.streams import (
+from gossip_hvd.anywhere.elastic.service import Membership, Pace
+from gossip_hvd.anywhere.elastic.view import View
+from gossip_hvd.anywhere.sockets import channel, connect, server
+from gossip_hvd.anywhere.sockets.connect import BULK_STREAMS, Mesh
+from gossip_hvd.anywhere.sockets.links import Links, SocketPost
+from gossip_hvd.anywhere.sockets.server import Server, ask
+from gossip_hvd.anywhere.sockets.streams import (
     ACK,
     FRAME,
     HEARTBEATS,
@@ -33,6 +32,7 @@ from gossip_hvd.transport.sockets.streams import (
     SHORT_FRAME,
     Header,
 )
+from gossip_hvd.errors import PeerLostError
 from gossip_hvd.transport.tcp import LINUX_OPTIONS
 
 JOB = 17
@@ -193,7 +193,7 @@ def test_two_living_nodes_never_both_continue_alone(stack, how, monkeypatch) -> 
 RANK = """
 import os, socket, sys, time
 from gossip_hvd.failures.children import this_is_rank
-from gossip_hvd.transport.sockets.connect import Mesh
+from gossip_hvd.anywhere.sockets.connect import Mesh
 own = socket.socket(fileno=int(sys.argv[1]))
 mesh = Mesh(0, {0: own.getsockname(), 1: ("127.0.0.1", int(sys.argv[2]))}, 17, own)
 assert not mesh.wait_for_peers(600)

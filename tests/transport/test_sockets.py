@@ -14,12 +14,12 @@ import numpy as np
 import pytest
 from losses import Job, SimulatedPost, all_agree
 
-from gossip_hvd.elastic.operations import LastingOperations
+from gossip_hvd.anywhere.elastic.operations import LastingOperations
+from gossip_hvd.anywhere.sockets.connect import connect_all, listen
+from gossip_hvd.anywhere.sockets.links import Links, SocketMessage, SocketPost
+from gossip_hvd.anywhere.sockets.server import WELCOME, Server, ask
 from gossip_hvd.errors import PeerLostError
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport.sockets.connect import connect_all, listen
-from gossip_hvd.transport.sockets.links import Links, SocketMessage, SocketPost
-from gossip_hvd.transport.sockets.server import WELCOME, Server, ask
 
 JOB_NUMBER = 17
 """The number by which ranks of one job recognise each other."""

@@ -12,10 +12,10 @@ import pytest
 from launch import SLOWER
 from test_reconnecting import JOB, after, connected, listener, pair, stack, until  # noqa: F401
 
-from gossip_hvd.transport.sockets import channel, connect, links
-from gossip_hvd.transport.sockets.channel import CallError, Endpoint, call
-from gossip_hvd.transport.sockets.server import Server
-from gossip_hvd.transport.sockets.streams import CONTROL, FRAME, HEARTBEATS, Header
+from gossip_hvd.anywhere.sockets import channel, connect, links
+from gossip_hvd.anywhere.sockets.channel import CallError, Endpoint, call
+from gossip_hvd.anywhere.sockets.server import Server
+from gossip_hvd.anywhere.sockets.streams import CONTROL, FRAME, HEARTBEATS, Header
 
 # ruff: noqa: F811 - the fixture is imported
 

@@ -11,11 +11,11 @@ import numpy as np
 import pytest
 from test_reconnecting import JOB, listener, stack, until  # noqa: F401
 
-from gossip_hvd.transport.sockets import channel, connect
-from gossip_hvd.transport.sockets.channel import CallError, Endpoint, WrongSecretError, call
-from gossip_hvd.transport.sockets.connect import BULK_STREAMS, Mesh
-from gossip_hvd.transport.sockets.secret import new_secret, tls_of
-from gossip_hvd.transport.sockets.server import Server
+from gossip_hvd.anywhere.sockets import channel, connect
+from gossip_hvd.anywhere.sockets.channel import CallError, Endpoint, WrongSecretError, call
+from gossip_hvd.anywhere.sockets.connect import BULK_STREAMS, Mesh
+from gossip_hvd.anywhere.sockets.secret import new_secret, tls_of
+from gossip_hvd.anywhere.sockets.server import Server
 
 SECRET = new_secret()
 

@@ -134,7 +134,7 @@ def test_large_messages_take_one_connection_unless_the_user_has_asked_for_more(
 OVER_TCP = """
 import os, socket, stat
 os.environ["OMPI_COMM_WORLD_LOCAL_SIZE"] = "1"  # as if each rank had a host
-from gossip_hvd.job.bare import bare_job
+from gossip_hvd.tools.bare_job import bare_job
 
 with bare_job() as (world, _):
     world.barrier("the test")

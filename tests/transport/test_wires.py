@@ -11,12 +11,12 @@ import pytest
 from launch import SLOWER
 from ranks import Job, on_ranks
 
+from gossip_hvd.anywhere.sockets.connect import Mesh
+from gossip_hvd.anywhere.sockets.secret import tls_of
+from gossip_hvd.anywhere.sockets.server import Server
 from gossip_hvd.errors import PeerLostError
 from gossip_hvd.transport import mpi
 from gossip_hvd.transport.simulated import Switchboard
-from gossip_hvd.transport.sockets.connect import Mesh
-from gossip_hvd.transport.sockets.secret import tls_of
-from gossip_hvd.transport.sockets.server import Server
 
 # A check is the program of one of two ranks. It yields the handles that it waits for.
 

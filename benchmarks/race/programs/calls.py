@@ -47,7 +47,7 @@ def rows_of_ddp() -> Iterable[Row]:
     import_module("torch.distributed").init_process_group("gloo", rank=RANK, world_size=SIZE)
     attach = None
     if OPTIONS:
-        import_module("gossip_hvd.torch.core.groups.torchrun").start(None, None)
+        import_module("gossip_hvd.anywhere.ddp.torchrun").start(None, None)
         attach = partial(import_module("gossip_hvd.torch.ddp").attach, **OPTIONS)
     return import_module("benchmarks.calls.torch_rows").ddp_steps(attach)
 

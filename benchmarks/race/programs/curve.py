@@ -101,8 +101,8 @@ if library == "horovod":
 elif library in ("ddp", "attach"):
     torch.distributed.init_process_group("gloo", rank=me.rank, world_size=me.size)
 if library == "attach":  # As under torchrun; MPI only starts the ranks and sets the links.
+    from gossip_hvd.anywhere.ddp import torchrun
     from gossip_hvd.torch import ddp
-    from gossip_hvd.torch.core.groups import torchrun
 
     torchrun.start(None, bed.declaration if has_sites else None)
 

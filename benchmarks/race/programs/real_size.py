@@ -45,7 +45,7 @@ def start_ddp() -> None:
     """Start as torchrun does; MPI only starts the ranks."""
     import_module("torch.distributed").init_process_group("gloo", rank=RANK, world_size=SIZE)
     if library == "gossip_hvd":
-        import_module("gossip_hvd.torch.core.groups.torchrun").start(None, None)
+        import_module("gossip_hvd.anywhere.ddp.torchrun").start(None, None)
 
 
 def as_ddp(entrant: str, model: Any, optimizer: Any) -> Any:

@@ -51,8 +51,8 @@ if uses_horovod:
 else:
     torch.distributed.init_process_group("gloo", rank=me.rank, world_size=me.size)
 if library == "attach":  # As under torchrun; MPI only starts the ranks.
+    from gossip_hvd.anywhere.ddp import torchrun
     from gossip_hvd.torch import ddp
-    from gossip_hvd.torch.core.groups import torchrun
 
     torchrun.start(None, None)
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from gossip_hvd.auto.forecast import gain_of_auto
+from gossip_hvd.auto.policy import TRIAL
+from gossip_hvd.auto.step_times.measurements import Lateness, RecentSteps, RoundTimes
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.methods.plan import WEIGHTS
-from gossip_hvd.tuning.forecast import gain_of_auto
-from gossip_hvd.tuning.measurements import Lateness, RecentSteps, RoundTimes
-from gossip_hvd.tuning.policy import TRIAL
 
 
 def would_gain(engine: Engine, step: RoundTimes, late: Lateness | None = None) -> bool:

@@ -5,26 +5,26 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from gossip_hvd import messages
-from gossip_hvd.adapter.checks.check import Check
-from gossip_hvd.adapter.checks.data_skew import DataSkew
 from gossip_hvd.adapter.checks.finite_weights import FiniteWeights
-from gossip_hvd.adapter.checks.gossip_guards import BentGradients, WeightEdits
 from gossip_hvd.adapter.checks.hyperparameters import Hyperparameters
 from gossip_hvd.adapter.checks.late_machines import LateMachines
 from gossip_hvd.adapter.checks.link_wait import LinkWait
 from gossip_hvd.adapter.checks.overlap import Overlap
-from gossip_hvd.adapter.checks.quantization_error import QuantizationError
-from gossip_hvd.adapter.checks.rare_rows import RareRows
 from gossip_hvd.adapter.checks.replicas import Replicas
 from gossip_hvd.adapter.checks.saved_replica import SavedReplica
 from gossip_hvd.adapter.checks.script_barrier import ScriptBarrier
-from gossip_hvd.adapter.checks.shared_updates import SharedUpdates
 from gossip_hvd.adapter.checks.short_steps import ShortSteps
 from gossip_hvd.adapter.checks.slow_machines import SlowMachines
 from gossip_hvd.adapter.checks.surplus_rounds import SurplusRounds
-from gossip_hvd.adapter.checks.vanishing_gradients import VanishingGradients
-from gossip_hvd.adapter.sampling.gathering import SampleGatherer
-from gossip_hvd.adapter.sampling.sampler import StepSampler
+from gossip_hvd.auto.guards.data_skew import DataSkew
+from gossip_hvd.auto.guards.habits import BentGradients, WeightEdits
+from gossip_hvd.auto.guards.quantization_error import QuantizationError
+from gossip_hvd.auto.guards.rare_rows import RareRows
+from gossip_hvd.auto.guards.shared_updates import SharedUpdates
+from gossip_hvd.auto.guards.vanishing_gradients import VanishingGradients
+from gossip_hvd.auto.sampling.check import Check
+from gossip_hvd.auto.sampling.gathering import SampleGatherer
+from gossip_hvd.auto.sampling.sampler import StepSampler
 from gossip_hvd.job.context import Session
 from gossip_hvd.settings import setting
 

@@ -10,10 +10,10 @@ from functools import partial
 
 import numpy as np
 
-from gossip_hvd.adapter.checks.check import Check
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.sampling.sampler import PERIOD, Values
-from gossip_hvd.adapter.sampling.samples import Sample
+from gossip_hvd.auto.sampling.check import Check
+from gossip_hvd.auto.sampling.sampler import PERIOD, Values
+from gossip_hvd.auto.sampling.samples import Sample
 from gossip_hvd.errors import NotFiniteError
 
 

@@ -15,12 +15,12 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from gossip_hvd.adapter.checks.check import Check
 from gossip_hvd.adapter.first_meeting import is_broadcast_announced
-from gossip_hvd.adapter.sampling.gathering import FIRST
-from gossip_hvd.adapter.sampling.hyperparameters import STATE_STEPS, Reading
-from gossip_hvd.adapter.sampling.sampler import Values
 from gossip_hvd.advice import either
+from gossip_hvd.auto.sampling.check import Check
+from gossip_hvd.auto.sampling.gathering import FIRST
+from gossip_hvd.auto.sampling.hyperparameters import STATE_STEPS, Reading
+from gossip_hvd.auto.sampling.sampler import Values
 
 PERIOD = 32
 """Reductions between two full reports."""

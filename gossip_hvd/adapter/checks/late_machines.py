@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from gossip_hvd.adapter.checks.auto_gain import would_gain
-from gossip_hvd.adapter.checks.check import Check
-from gossip_hvd.adapter.sampling.windows import Window
+from gossip_hvd.auto.messages import try_auto
+from gossip_hvd.auto.sampling.check import Check
+from gossip_hvd.auto.sampling.windows import Window
+from gossip_hvd.auto.step_times.measurements import RoundTimes
+from gossip_hvd.auto.step_times.stragglers import Timeline
 from gossip_hvd.engine.engine import Engine
-from gossip_hvd.tuning.measurements import RoundTimes
-from gossip_hvd.tuning.messages import try_auto
-from gossip_hvd.tuning.stragglers import Timeline
 
 
 class LateMachines(Check):

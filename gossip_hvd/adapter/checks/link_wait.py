@@ -7,11 +7,11 @@ wait of any rank in any recent round is held against the link.
 from __future__ import annotations
 
 from gossip_hvd.adapter.checks.auto_gain import would_gain
-from gossip_hvd.adapter.checks.check import Check
-from gossip_hvd.adapter.sampling.windows import Window
-from gossip_hvd.tuning.measurements import RoundTimes
-from gossip_hvd.tuning.messages import try_auto
-from gossip_hvd.tuning.rule import BRIEF
+from gossip_hvd.auto.messages import try_auto
+from gossip_hvd.auto.rule import BRIEF
+from gossip_hvd.auto.sampling.check import Check
+from gossip_hvd.auto.sampling.windows import Window
+from gossip_hvd.auto.step_times.measurements import RoundTimes
 
 LONG = 1 / 5
 """The part of its time that a job must wait for the link."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossip_hvd.adapter.checks.check import Check
+from gossip_hvd.auto.sampling.check import Check
 
 SURPLUS = 12
 """So many more steps must have blocked than overlapped, counted from the best point so far."""

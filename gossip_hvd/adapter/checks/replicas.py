@@ -13,13 +13,13 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
-from gossip_hvd.adapter.checks.check import Check
 from gossip_hvd.adapter.first_meeting import is_broadcast_announced
-from gossip_hvd.adapter.sampling.gathering import FIRST
-from gossip_hvd.adapter.sampling.sampler import Values
-from gossip_hvd.adapter.sampling.samples import Sample, is_sampled
-from gossip_hvd.adapter.sampling.sketch import ROUNDING, Sketch
 from gossip_hvd.advice import either
+from gossip_hvd.auto.sampling.check import Check
+from gossip_hvd.auto.sampling.gathering import FIRST
+from gossip_hvd.auto.sampling.sampler import Values
+from gossip_hvd.auto.sampling.samples import Sample, is_sampled
+from gossip_hvd.auto.sampling.sketch import ROUNDING, Sketch
 from gossip_hvd.job.agreement import gather_values
 
 START = 0

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import functools
 
-from gossip_hvd.adapter.checks.check import Check
-from gossip_hvd.adapter.sampling.hyperparameters import Reading
+from gossip_hvd.auto.sampling.check import Check
+from gossip_hvd.auto.sampling.hyperparameters import Reading
 from gossip_hvd.job.context import Session
 
 EXCHANGES = 4

@@ -18,15 +18,15 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gossip_hvd import messages
-from gossip_hvd.adapter.checks.check import Check
-from gossip_hvd.adapter.sampling.hyperparameters import Reading
-from gossip_hvd.adapter.sampling.windows import Window
+from gossip_hvd.auto.rule import BRIEF
+from gossip_hvd.auto.sampling.check import Check
+from gossip_hvd.auto.sampling.hyperparameters import Reading
+from gossip_hvd.auto.sampling.windows import Window
+from gossip_hvd.auto.step_times.measurements import RoundTimes
+from gossip_hvd.auto.step_times.pace import Beat, Seconds, pace, sources_of
 from gossip_hvd.collectives.script_calls import CallTotal, ScriptCalls
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.quantities import in_words
-from gossip_hvd.tuning.measurements import RoundTimes
-from gossip_hvd.tuning.pace import Beat, Seconds, pace, sources_of
-from gossip_hvd.tuning.rule import BRIEF
 
 FEWEST_STEPS, MOST_STEPS = 24, 40
 """A verdict needs so many new steps of all ranks; a message holds at most so many."""

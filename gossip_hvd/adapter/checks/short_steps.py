@@ -6,10 +6,10 @@ Rank 0 computes the option's factor from the values that ``sampling/gathering.py
 from __future__ import annotations
 
 from gossip_hvd import messages
-from gossip_hvd.adapter.checks.check import Check
-from gossip_hvd.adapter.sampling.samples import GRADIENT, UPDATE, USED, JobSample
-from gossip_hvd.lr_correction.factor import Estimate, updated_estimate
-from gossip_hvd.lr_correction.sample import pack_sample
+from gossip_hvd.auto.sampling.check import Check
+from gossip_hvd.auto.sampling.samples import GRADIENT, UPDATE, USED, JobSample
+from gossip_hvd.engine.lr_correction.factor import Estimate, updated_estimate
+from gossip_hvd.engine.lr_correction.sample import pack_sample
 
 NOTABLE = 1.3
 """A larger factor is reported."""

@@ -11,13 +11,13 @@ import socket
 from collections.abc import Sequence
 
 from gossip_hvd import messages
-from gossip_hvd.adapter.checks.check import Check
-from gossip_hvd.adapter.sampling.hyperparameters import Reading
-from gossip_hvd.adapter.sampling.windows import Window
 from gossip_hvd.advice import either
-from gossip_hvd.batches.machine_speeds import SLOWER, Imbalance, MachineSpeed
-from gossip_hvd.batches.sample_weight import LOADER, sample_weight_of
-from gossip_hvd.batches.shares import LEAST
+from gossip_hvd.auto.sampling.check import Check
+from gossip_hvd.auto.sampling.hyperparameters import Reading
+from gossip_hvd.auto.sampling.windows import Window
+from gossip_hvd.job.batches.machine_speeds import SLOWER, Imbalance, MachineSpeed
+from gossip_hvd.job.batches.sample_weight import LOADER, sample_weight_of
+from gossip_hvd.job.batches.shares import LEAST
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.methods.sparse import STRONGEST

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from gossip_hvd.adapter.checks.check import Check
-from gossip_hvd.adapter.sampling.hyperparameters import Reading
 from gossip_hvd.advice import either
+from gossip_hvd.auto.sampling.check import Check
+from gossip_hvd.auto.sampling.hyperparameters import Reading
 
 HABIT = 3
 """So many steps in a row with several rounds each are the loop's way, not skipped steps."""

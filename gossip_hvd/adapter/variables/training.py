@@ -43,13 +43,13 @@ from gossip_hvd.adapter.variables.framework import (
 from gossip_hvd.adapter.variables.host_routes import HostRoutes
 from gossip_hvd.adapter.variables.overlap import UpdateRule, can_overlap
 from gossip_hvd.adapter.variables.packing import Pack, packed, unpacked
-from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import waiting
 from gossip_hvd.job.agreement import require_agreement
+from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS

@@ -10,7 +10,7 @@ The two stages of a mean of gradients run at the same time (``arithmetic/means.p
 The stages of other rounds follow each other and share their buffers, which saves a shard of memory.
 
 A flight never gives up. If a peer is gone, the wire raises an error, the caller's wait times out,
-or a fault-tolerant job drops the flight (``elastic/engine.py``).
+or a fault-tolerant job drops the flight (``anywhere/elastic/engine.py``).
 """
 
 from __future__ import annotations

@@ -31,8 +31,8 @@ from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.arithmetic.chunks import narrow_slots
 from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.lr_correction.sample import SAMPLE
 from gossip_hvd.engine.saving.checking import as_bytes, fingerprint, is_number, take
-from gossip_hvd.lr_correction.sample import SAMPLE
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.delegating import Delegating
 from gossip_hvd.methods.drift_correction import AHEAD

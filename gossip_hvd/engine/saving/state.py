@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from gossip_hvd.auto.candidates import ExchangeConfig
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.arithmetic.chunks import SentSnapshot
@@ -42,7 +43,6 @@ from gossip_hvd.methods.drift_correction import AHEAD
 from gossip_hvd.methods.plan import Round
 from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.methods.sparse import MILDEST, STRONGEST, Sparse
-from gossip_hvd.tuning.config import ExchangeConfig
 
 VERSION = 3
 

@@ -18,17 +18,17 @@ import ml_dtypes
 import numpy as np
 
 from gossip_hvd.adapter.registry import running
-from gossip_hvd.adapter.sampling import hyperparameters
-from gossip_hvd.adapter.sampling.hyperparameters import Details, Reading
-from gossip_hvd.adapter.sampling.sampler import StepSampler, Values
-from gossip_hvd.adapter.sampling.samples import (
+from gossip_hvd.adapter.variables.training import VariablesTraining, backend_variable, trainings
+from gossip_hvd.auto.sampling import hyperparameters
+from gossip_hvd.auto.sampling.hyperparameters import Details, Reading
+from gossip_hvd.auto.sampling.sampler import StepSampler, Values
+from gossip_hvd.auto.sampling.samples import (
     GradientBlocks,
     Probe,
     Sample,
     TableGradient,
     is_table,
 )
-from gossip_hvd.adapter.variables.training import VariablesTraining, backend_variable, trainings
 from gossip_hvd.buffer.sampling import places_in, places_of_blocks, places_of_step, spread
 from gossip_hvd.job import session
 from gossip_hvd.job.collective_count import CAUSE, count_collectives

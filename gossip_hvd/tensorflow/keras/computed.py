@@ -18,7 +18,7 @@ import numpy as np
 from gossip_hvd import messages
 from gossip_hvd.adapter.variables.framework import ABSENT
 from gossip_hvd.adapter.variables.training import VariablesTraining
-from gossip_hvd.batches.sample_weight import sample_weight_of
+from gossip_hvd.job.batches.sample_weight import sample_weight_of
 
 _first: weakref.WeakKeyDictionary[VariablesTraining, dict[object, tuple[list[int], float]]] = (
     weakref.WeakKeyDictionary()

@@ -12,9 +12,9 @@ from typing import Any
 
 from gossip_hvd.adapter import elastic
 from gossip_hvd.adapter.first_meeting import announce_broadcast
+from gossip_hvd.anywhere.trainers.keras_fit import FitJob
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.callbacks.checkpoint import GossipCheckpoint
-from gossip_hvd.tensorflow.keras.callbacks.job import FitJob
 from gossip_hvd.tensorflow.keras.callbacks.merges import FitMerges, gossiping_in
 from gossip_hvd.tensorflow.keras.callbacks.progress import FitProgress
 from gossip_hvd.tensorflow.keras.callbacks.replicas import GossipCallback, MergeAgain

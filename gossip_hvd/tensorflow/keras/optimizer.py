@@ -11,7 +11,6 @@ from typing import Any
 import keras
 
 from gossip_hvd.adapter.effects import names_given
-from gossip_hvd.adapter.gossip_permit import for_merging_loop
 from gossip_hvd.adapter.options import (
     NanPolicy,
     RecipeName,
@@ -23,6 +22,7 @@ from gossip_hvd.adapter.options import (
 )
 from gossip_hvd.adapter.variables.front import training_of
 from gossip_hvd.adapter.variables.training import Wrapping
+from gossip_hvd.auto.gossip_permit import for_merging_loop
 from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session

@@ -15,9 +15,9 @@ from weakref import WeakKeyDictionary
 
 import numpy as np
 
-from gossip_hvd.adapter.skip_rate import SkipRate
 from gossip_hvd.adapter.variables.framework import DENSE
 from gossip_hvd.adapter.variables.training import VariablesTraining
+from gossip_hvd.auto.guards.skip_rate import SkipRate
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.versions import ops
 

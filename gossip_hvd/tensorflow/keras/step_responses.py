@@ -1,6 +1,6 @@
 """Finds out how an optimizer of Keras steps, and how it clips, as ``lr_correction`` needs to know.
 
-A new optimizer with the same configuration trains a small variable; ``lr_correction/response.py``
+A new optimizer with the same configuration trains a small variable; ``engine/lr_correction/response.py``
 says with which gradients, and what follows from the steps.
 """
 
@@ -15,7 +15,7 @@ import numpy as np
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.lr_correction.response import (
+from gossip_hvd.engine.lr_correction.response import (
     LINEAR,
     StepResponse,
     Trainer,

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 from lone_check import lone_check
 
-from gossip_hvd.adapter.checks.data_skew import DataSkew, Disagreement
-from gossip_hvd.adapter.sampling.gathering import PERIOD
-from gossip_hvd.adapter.sampling.samples import JobSample, is_sampled
+from gossip_hvd.auto.findings import DATA_SKEW
+from gossip_hvd.auto.guards.data_skew import DataSkew, Disagreement
+from gossip_hvd.auto.sampling.gathering import PERIOD
+from gossip_hvd.auto.sampling.samples import JobSample, is_sampled
 from gossip_hvd.buffer.sampling import VALUES
-from gossip_hvd.tuning.findings import DATA_SKEW
 
 
 def first_warning(nodes, skew, seed, steps=3000, engine=None):

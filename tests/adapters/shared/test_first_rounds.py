@@ -11,11 +11,11 @@ import pytest
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.first_rounds import ROUNDS, FirstRounds
+from gossip_hvd.auto.policy import TRIAL
 from gossip_hvd.engine.saving.state import begin_at
 from gossip_hvd.job.first_lines import tell_first_rounds
 from gossip_hvd.methods import Crossover, LocalSGD, Method
 from gossip_hvd.simulate import Simulation
-from gossip_hvd.tuning.policy import TRIAL
 
 
 @pytest.mark.parametrize(

@@ -11,10 +11,10 @@ from tuned_job import TunedJob
 
 from gossip_hvd.adapter.checks.auto_gain import would_gain
 from gossip_hvd.adapter.checks.link_wait import LinkWait
-from gossip_hvd.engine.autotune.processor import CpuTimes
-from gossip_hvd.engine.autotune.round_timer import RoundTimer
-from gossip_hvd.tuning.config import ExchangeConfig
-from gossip_hvd.tuning.measurements import RoundTimes
+from gossip_hvd.auto.candidates import ExchangeConfig
+from gossip_hvd.auto.step_times.measurements import RoundTimes
+from gossip_hvd.auto.step_times.processor import CpuTimes
+from gossip_hvd.auto.step_times.round_timer import RoundTimer
 
 DEFAULT = ExchangeConfig("backward", None)
 

@@ -11,7 +11,7 @@ import pytest
 from gossip_hvd import messages
 from gossip_hvd.adapter.checks import one_model
 from gossip_hvd.adapter.checks.one_model import MergedWeights, TrainedWeights, sampled
-from gossip_hvd.elastic.lost_rank_0 import LostRank0
+from gossip_hvd.anywhere.elastic.lost_rank_0 import LostRank0
 
 
 def ending(*programs):

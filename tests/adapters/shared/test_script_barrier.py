@@ -19,10 +19,10 @@ from gossip_hvd.adapter.checks.script_barrier import (
     RecentSteps,
     ScriptBarrier,
 )
+from gossip_hvd.auto.candidates import ExchangeConfig
 from gossip_hvd.collectives import script_calls
 from gossip_hvd.collectives.script_calls import script_line
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.tuning.config import ExchangeConfig
 
 BLOCKING, DELAYED = ExchangeConfig("blocking", None), ExchangeConfig("delayed", None)
 LINE = "train.py:7 (allreduce)"

@@ -20,7 +20,7 @@ ROOT = Path(__file__).parents[3]
 NAME, NETWORK = "gu", 61
 
 NODES = """
-from gossip_hvd.job.bare import bare_job
+from gossip_hvd.tools.bare_job import bare_job
 with bare_job() as (world, cluster):
     if not world.rank:
         print(cluster.nodes)

@@ -12,7 +12,7 @@ from scripted import scripted
 from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
-from gossip_hvd.tuning.findings import DATA_SKEW, RARE_ROWS, SHUFFLED_DATA
+from gossip_hvd.auto.findings import DATA_SKEW, RARE_ROWS, SHUFFLED_DATA
 
 pytestmark = pytest.mark.oldest
 

@@ -16,9 +16,9 @@ from slow_link import slow_link
 from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
+from gossip_hvd.auto.findings import SKIPPED_STEPS
 from gossip_hvd.engine.weights.equal_replicas import PERIOD
 from gossip_hvd.tensorflow.keras.nesting import variables_of
-from gossip_hvd.tuning.findings import SKIPPED_STEPS
 
 pytestmark = pytest.mark.oldest
 

@@ -14,8 +14,8 @@ from warned import warned
 from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
-from gossip_hvd.tuning.findings import DATA_SKEW, Finding
-from gossip_hvd.tuning.policy import TRIAL
+from gossip_hvd.auto.findings import DATA_SKEW, Finding
+from gossip_hvd.auto.policy import TRIAL
 
 pytestmark = pytest.mark.oldest
 

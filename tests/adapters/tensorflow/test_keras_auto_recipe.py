@@ -10,7 +10,7 @@ from ranks import Job, on_ranks
 from slow_link import late_machines, slow_link
 
 import gossip_hvd.keras as hvd
-from gossip_hvd.tuning.policy import TRIAL
+from gossip_hvd.auto.policy import TRIAL
 
 
 @pytest.mark.extended

@@ -13,10 +13,10 @@ from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.adapter.variables.front import training_of
-from gossip_hvd.analysis.simulation.optimizers import Adam
 from gossip_hvd.methods import Crossover
 from gossip_hvd.methods.plan import VARIANCE
 from gossip_hvd.simulate import VectorSimulation
+from gossip_hvd.tools.simulation.optimizers import Adam
 
 pytestmark = pytest.mark.oldest
 

@@ -16,7 +16,7 @@ from warned import warned
 from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
-from gossip_hvd.engine.autotune.round_timer import RoundTimer
+from gossip_hvd.auto.step_times.round_timer import RoundTimer
 
 pytestmark = pytest.mark.oldest
 

@@ -15,7 +15,7 @@ from warned import warned
 from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
-from gossip_hvd.adapter import gossip_permit
+from gossip_hvd.auto import gossip_permit
 from gossip_hvd.engine.rounds import RoundRunner
 
 pytestmark = [pytest.mark.default_method, pytest.mark.oldest]

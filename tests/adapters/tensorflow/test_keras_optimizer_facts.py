@@ -11,7 +11,7 @@ from ranks import Job, on_ranks
 from scripted import scripted
 
 import gossip_hvd.keras as hvd
-from gossip_hvd.tuning.findings import RARE_ROWS
+from gossip_hvd.auto.findings import RARE_ROWS
 
 pytestmark = pytest.mark.oldest
 

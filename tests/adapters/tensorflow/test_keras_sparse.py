@@ -12,10 +12,10 @@ from rank import Rank
 from ranks import Job, on_ranks
 
 import gossip_hvd.keras as hvd
-from gossip_hvd.analysis.simulation.optimizers import Adam
 from gossip_hvd.job import session
 from gossip_hvd.methods import Sparse
 from gossip_hvd.simulate import VectorSimulation
+from gossip_hvd.tools.simulation.optimizers import Adam
 
 
 @pytest.mark.extended

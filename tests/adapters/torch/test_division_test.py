@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
 
-from gossip_hvd.torch.core.data.division_test import Loss, error_of_division
+from gossip_hvd.anywhere.data.division_test import Loss, error_of_division
 
 RIGHT = {
     "a mean": lambda model, x, y: cross_entropy(model(x), y),

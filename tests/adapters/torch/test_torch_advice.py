@@ -25,7 +25,7 @@ REACHED = (
 ONLY_WITH_HOROVOD = (
     *("adapter/elastic.py", "adapter/variables", "methods/support.py"),
     *("collectives/reductions.py", "job/direct_calls.py", "job/environment.py", "job/horovod.py"),
-    *("batches/sample_weight.py", "job/scope.py", "torch/core/operations/process_sets.py"),
+    *("job/batches/sample_weight.py", "job/scope.py", "torch/core/operations/process_sets.py"),
 )
 AFTER_OPTIONS_OF_HOROVOD = ("op=hvd.Sum", "method='allreduce' in horovod_scope='world'")
 OF_HOROVOD = re.compile(r"(?<!\w)hvd\.|DistributedOptimizer|horovodrun -|horovod_scope=")

@@ -17,11 +17,11 @@ from torch import nn
 from torch.nn import functional
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.adapter.checks.data_skew import DataSkew
+from gossip_hvd.auto.candidates import ALL_REDUCES
+from gossip_hvd.auto.findings import DATA_SKEW, RARE_ROWS, SHARED_UPDATES, SHUFFLED_DATA
+from gossip_hvd.auto.guards.data_skew import DataSkew
 from gossip_hvd.torch.core.checks import checked_steps
 from gossip_hvd.torch.core.checks.local_parameters import GradientMarks
-from gossip_hvd.tuning.config import ALL_REDUCES
-from gossip_hvd.tuning.findings import DATA_SKEW, RARE_ROWS, SHARED_UPDATES, SHUFFLED_DATA
 
 pytestmark = pytest.mark.large_model
 

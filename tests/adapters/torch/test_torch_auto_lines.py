@@ -21,10 +21,10 @@ from warned import warned
 import gossip_hvd.torch as hvd
 from gossip_hvd import messages
 from gossip_hvd.adapter.host_reduction import HostReduction
+from gossip_hvd.auto.candidates import ExchangeConfig, HostLibrary, candidates
+from gossip_hvd.auto.messages import METHOD_AUTO, MeasuredChoice, announcement, describe
 from gossip_hvd.engine.weights.equal_replicas import PERIOD
 from gossip_hvd.methods import Crossover
-from gossip_hvd.tuning.config import ExchangeConfig, HostLibrary, candidates
-from gossip_hvd.tuning.messages import METHOD_AUTO, MeasuredChoice, announcement, describe
 
 
 def wrapped(kind=torch.optim.SGD, dtype=torch.float32, **options):

@@ -16,11 +16,11 @@ from warned import warned
 import gossip_hvd.torch as hvd
 from gossip_hvd.adapter import options as adapter_options
 from gossip_hvd.advice import advise_for_attach
-from gossip_hvd.engine.autotune.tuner import ALARM
+from gossip_hvd.auto.findings import DATA_SKEW, Finding
+from gossip_hvd.auto.policy import TRIAL
+from gossip_hvd.auto.tuner import ALARM
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.operations.compat import GradScaler
-from gossip_hvd.tuning.findings import DATA_SKEW, Finding
-from gossip_hvd.tuning.policy import TRIAL
 
 pytestmark = pytest.mark.large_model
 

@@ -16,9 +16,9 @@ from slow_link import late_machines, slow_link
 import gossip_hvd.torch as hvd
 from gossip_hvd import messages
 from gossip_hvd.advice import advise_for_attach
+from gossip_hvd.auto.policy import TRIAL
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.large_batch import LARS
-from gossip_hvd.tuning.policy import TRIAL
 
 pytestmark = pytest.mark.large_model
 

@@ -20,10 +20,10 @@ from torch.utils.data import DataLoader, RandomSampler, TensorDataset
 from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.batches import step_planner
+from gossip_hvd.anywhere.data.batch_sampler import DividedBatchSampler
 from gossip_hvd.failures import waits
+from gossip_hvd.job.batches import step_planner
 from gossip_hvd.torch import ddp
-from gossip_hvd.torch.core.data.batch_sampler import DividedBatchSampler
 
 pytestmark = pytest.mark.large_model
 

@@ -12,7 +12,7 @@ pytest.importorskip("torch")
 import torch
 from torch import nn
 
-from gossip_hvd.torch.core.data.batch_norms import BatchNorms
+from gossip_hvd.anywhere.data.batch_norms import BatchNorms
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,8 @@ torch = pytest.importorskip("torch")
 
 from torch.utils.data import IterableDataset, TensorDataset  # noqa: E402
 
-from gossip_hvd.torch.core.data import row_sample  # noqa: E402
-from gossip_hvd.torch.core.data.row_sample import Reading, hash_data, some_rows  # noqa: E402
+from gossip_hvd.anywhere.data import row_sample  # noqa: E402
+from gossip_hvd.anywhere.data.row_sample import Reading, hash_data, some_rows  # noqa: E402
 
 ROWS = 5000
 

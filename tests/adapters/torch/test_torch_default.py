@@ -19,7 +19,7 @@ from torch.nn.utils import parameters_to_vector
 from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.tuning.config import ALL_REDUCES, LOSSY
+from gossip_hvd.auto.candidates import ALL_REDUCES, LOSSY
 
 pytestmark = pytest.mark.default_method
 

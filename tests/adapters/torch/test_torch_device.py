@@ -20,13 +20,15 @@ from launch import launch
 from rows import CASES, ROWS, SLOTS, cases_on
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from gossip_hvd.anywhere.ddp import torchrun
+from gossip_hvd.auto.candidates import ExchangeConfig
+from gossip_hvd.auto.step_times.round_timer import RoundTimer
+from gossip_hvd.auto.tuner import AutoOptions, Tuner
 from gossip_hvd.buffer import device as devices
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.compression.codec import Side
 from gossip_hvd.compression.sparse import TopK
 from gossip_hvd.engine.arithmetic.device_stage import runs_on_device
-from gossip_hvd.engine.autotune.round_timer import RoundTimer
-from gossip_hvd.engine.autotune.tuner import AutoOptions, Tuner
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flights.flight_state import FlightState
 from gossip_hvd.engine.rank_context import RankContext
@@ -48,10 +50,8 @@ from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory, memory_for
 from gossip_hvd.torch.core.device.tensor_memory import field_of
 from gossip_hvd.torch.core.device.top_k import DeviceTopK
-from gossip_hvd.torch.core.groups import torchrun
 from gossip_hvd.torch.core.reduction import gradients
 from gossip_hvd.torch.core.reduction.reduction import NodeReduction
-from gossip_hvd.tuning.config import ExchangeConfig
 
 SIZES = (3, 16, 0, 17_000, 5)
 CPU = torch.device("cpu")

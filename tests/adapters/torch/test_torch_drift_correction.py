@@ -13,12 +13,12 @@ from ranks import Job, on_ranks
 from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.analysis.simulation.lr_correction import SimulatedCorrection
-from gossip_hvd.analysis.simulation.optimizers import AdamW
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Crossover
 from gossip_hvd.methods.plan import GRADIENTS, VARIANCE, WEIGHTS
 from gossip_hvd.simulate import VectorSimulation
+from gossip_hvd.tools.simulation.lr_correction import SimulatedCorrection
+from gossip_hvd.tools.simulation.optimizers import AdamW
 
 SIZE = 1024
 

@@ -288,7 +288,7 @@ def test_what_cannot_fit_is_refused_and_what_would_is_named(check, monkeypatch):
 def test_run_says_what_it_adds_and_does_not_restart_a_refused_program(check, monkeypatch, capfd):
     folder = mock.Mock()
     monkeypatch.setattr(footprint, "current_run", lambda: folder)
-    monkeypatch.setattr("gossip_hvd.job.unattached.current_run", lambda: folder)
+    monkeypatch.setattr("gossip_hvd.anywhere.supervisor.unattached.current_run", lambda: folder)
     with mock.patch.object(footprint, "tell_at_start") as tell:
         check(gpu=24, host=64)
         check(gpu=None, host=64)

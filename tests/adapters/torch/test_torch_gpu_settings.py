@@ -65,7 +65,7 @@ def test_qlora_trains_on_bases_that_were_rounded_differently_and_a_machine_retur
 TOO_LARGE = """
 import pytest, torch, transformers
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.torch.trainers.hugging_face.trainer import attach
+from gossip_hvd.anywhere.trainers.hugging_face.trainer import attach
 
 tried = []
 

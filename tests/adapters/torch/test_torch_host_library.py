@@ -20,15 +20,15 @@ from warned import warned
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.host_reduction import Devices
+from gossip_hvd.auto import policy
+from gossip_hvd.auto.candidates import HostLibrary
+from gossip_hvd.auto.step_times.round_timer import RoundTimer
 from gossip_hvd.buffer.device import Event
-from gossip_hvd.engine.autotune.round_timer import RoundTimer
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.reduction import host_library
 from gossip_hvd.torch.core.reduction.host_library import HostWait
-from gossip_hvd.tuning import policy
-from gossip_hvd.tuning.config import HostLibrary
 
 pytestmark = pytest.mark.large_model
 

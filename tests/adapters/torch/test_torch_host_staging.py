@@ -9,7 +9,7 @@ import torch
 from gpu import strict_device
 from launch import launch
 
-from gossip_hvd.torch.core.groups.torchrun import Backend
+from gossip_hvd.anywhere.ddp.torchrun import Backend
 from gossip_hvd.torch.core.operations import backend
 
 
@@ -35,7 +35,7 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.variables.framework import NodeAverage
 from gossip_hvd.job import session
 from gossip_hvd.torch.keras_backend.average import PendingAverage
-from gossip_hvd.torch.selftests import with_horovod
+from gossip_hvd.tools.info.selftests import with_horovod
 from gpu import strict_device
 from gpu.strict_cases import CPU, trained
 

@@ -347,7 +347,7 @@ def test_rounding_and_a_broadcast_after_the_first_step_are_no_drift(me: Rank) ->
 def test_a_check_that_cannot_read_the_optimizer_ends_no_job(me: Rank) -> None:
     model = network()
     optimizer, twin = wrapped(model), copy.deepcopy(model)
-    target = "gossip_hvd.adapter.sampling.hyperparameters.chosen_by_the_user"
+    target = "gossip_hvd.auto.sampling.hyperparameters.chosen_by_the_user"
     with warned(me), mock.patch(target, side_effect=KeyError) as reading:
         train(me, model, optimizer, 5)
     assert reading.call_count == 1

@@ -17,6 +17,7 @@ from torch.utils import _pytree as pytree
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.anywhere.ddp import attaching, first_weights
 from gossip_hvd.buffer import pieces
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
@@ -25,7 +26,6 @@ from gossip_hvd.torch.core.model import resuming
 from gossip_hvd.torch.core.model.buffers import broadcast_model
 from gossip_hvd.torch.core.operations import digests
 from gossip_hvd.torch.core.step import parameters
-from gossip_hvd.torch.ddp import attaching, first_weights
 
 PIECE = 1 << 16
 FP8 = getattr(torch, "float8_e4m3fn", torch.int8)
@@ -174,7 +174,7 @@ def test_lightning_sends_no_scales_of_a_quantized_base(strict):
     import lightning
     from lightning.fabric.plugins.environments import LightningEnvironment
 
-    from gossip_hvd.torch.trainers.lightning.resuming import Position, _TrainerState
+    from gossip_hvd.anywhere.trainers.lightning.resuming import Position, _TrainerState
 
     def machine(seed, head):
         module = lightning.LightningModule()

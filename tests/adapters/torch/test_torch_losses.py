@@ -9,9 +9,9 @@ import pytest
 from launch import PROGRAMS
 from nodes import train, train_and_return
 
-from gossip_hvd.analysis.report.report import Report
-from gossip_hvd.analysis.report.run import read_run
 from gossip_hvd.failures.memberships import read_changes
+from gossip_hvd.tools.report.report import Report
+from gossip_hvd.tools.report.run import read_run
 
 pytestmark = pytest.mark.slow
 

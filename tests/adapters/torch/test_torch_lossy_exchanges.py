@@ -16,11 +16,11 @@ from torch import nn
 from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.adapter.checks.data_skew import DataSkew
-from gossip_hvd.adapter.checks.quantization_error import QuantizationError
+from gossip_hvd.auto import policy
+from gossip_hvd.auto.candidates import LOSSY
+from gossip_hvd.auto.guards.data_skew import DataSkew
+from gossip_hvd.auto.guards.quantization_error import QuantizationError
 from gossip_hvd.errors import NotFiniteError
-from gossip_hvd.tuning import policy
-from gossip_hvd.tuning.config import LOSSY
 
 pytestmark = pytest.mark.large_model
 

@@ -20,8 +20,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.adapter.checks.rare_rows import RareRows
 from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.auto.guards.rare_rows import RareRows
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.torch.core.operations.compat import GradScaler
 from gossip_hvd.torch.core.optimizers.step_responses import behaviours_of

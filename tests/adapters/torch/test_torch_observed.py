@@ -17,10 +17,10 @@ import torch
 from ranks import Job, on_ranks
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.analysis.report.pairs import pairs
-from gossip_hvd.analysis.report.run import Run, read_run
 from gossip_hvd.observe.account import ROUNDS
 from gossip_hvd.observe.observation import Observation
+from gossip_hvd.tools.report.pairs import pairs
+from gossip_hvd.tools.report.run import Run, read_run
 
 pytestmark = [pytest.mark.large_model, pytest.mark.slow_link]
 

@@ -14,8 +14,8 @@ from torch import nn, optim
 from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.tuning.findings import RARE_ROWS
-from gossip_hvd.tuning.steps_needed import OptimizerKind
+from gossip_hvd.auto.findings import RARE_ROWS
+from gossip_hvd.auto.steps_needed import OptimizerKind
 
 
 def renamed(kind, name):

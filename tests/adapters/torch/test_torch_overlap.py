@@ -10,10 +10,10 @@ import pytest
 import torch
 from torch.utils.data import ConcatDataset, Dataset, IterableDataset, Subset
 
-from gossip_hvd.torch.core.data import row_sample
-from gossip_hvd.torch.core.data.overlap import LARGE, common_fraction
-from gossip_hvd.torch.core.data.random_state import RandomState
-from gossip_hvd.torch.core.data.row_sample import Reading, sample_rows
+from gossip_hvd.anywhere.data import row_sample
+from gossip_hvd.anywhere.data.overlap import LARGE, common_fraction
+from gossip_hvd.anywhere.data.random_state import RandomState
+from gossip_hvd.anywhere.data.row_sample import Reading, sample_rows
 
 MILLION = 1_000_000
 
@@ -211,7 +211,7 @@ def test_slow_tables_of_hugging_face_are_sampled_by_their_indices_or_names():
 @pytest.mark.extended
 def test_the_source_of_training_step_tells_whether_it_may_skip():
     pytest.importorskip("lightning")
-    from gossip_hvd.torch.trainers.lightning.returns_none import may_return_none
+    from gossip_hvd.anywhere.trainers.lightning.returns_none import may_return_none
 
     class Module:
         def plain(self, batch, weight=None):

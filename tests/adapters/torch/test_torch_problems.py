@@ -7,14 +7,14 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from gossip_hvd.analysis.simulation.optimizers import AdamW  # noqa: E402
-from gossip_hvd.analysis.simulation.problems.perceptron import Perceptron  # noqa: E402
-from gossip_hvd.analysis.simulation.problems.problem import Weights  # noqa: E402
-from gossip_hvd.analysis.simulation.problems.samples import Shards  # noqa: E402
-from gossip_hvd.analysis.simulation.problems.teacher import teacher_samples  # noqa: E402
-from gossip_hvd.torch.problems.convolutional import convolutional  # noqa: E402
-from gossip_hvd.torch.problems.modules import ModuleProblem  # noqa: E402
-from gossip_hvd.torch.problems.transformer import Transformer  # noqa: E402
+from gossip_hvd.tools.simulation.optimizers import AdamW  # noqa: E402
+from gossip_hvd.tools.simulation.problems.perceptron import Perceptron  # noqa: E402
+from gossip_hvd.tools.simulation.problems.problem import Weights  # noqa: E402
+from gossip_hvd.tools.simulation.problems.samples import Shards  # noqa: E402
+from gossip_hvd.tools.simulation.problems.teacher import teacher_samples  # noqa: E402
+from gossip_hvd.tools.torch_problems.convolutional import convolutional  # noqa: E402
+from gossip_hvd.tools.torch_problems.modules import ModuleProblem  # noqa: E402
+from gossip_hvd.tools.torch_problems.transformer import Transformer  # noqa: E402
 
 
 def test_a_linear_module_is_the_network_without_hidden_layers() -> None:

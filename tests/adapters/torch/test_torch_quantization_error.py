@@ -13,8 +13,8 @@ from torch import nn
 from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.adapter.checks.quantization_error import PERIOD
-from gossip_hvd.tuning.findings import QUANTIZATION_ERROR
+from gossip_hvd.auto.findings import QUANTIZATION_ERROR
+from gossip_hvd.auto.guards.quantization_error import PERIOD
 
 
 class Regression:

@@ -7,8 +7,8 @@ from dataclasses import make_dataclass
 
 import torch
 
-from gossip_hvd.torch.core.data.batches import rows_in, select_rows, tokens_in
-from gossip_hvd.torch.core.data.row_check import RowCheck, hash_rows
+from gossip_hvd.anywhere.data.batches import rows_in, select_rows, tokens_in
+from gossip_hvd.anywhere.data.row_check import RowCheck, hash_rows
 
 
 def test_rows_are_selected_in_any_nesting():

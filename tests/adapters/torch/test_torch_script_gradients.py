@@ -18,11 +18,11 @@ from torch import nn
 from torch.nn.utils import parameters_to_vector, prune
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.auto.candidates import ALL_REDUCES, LOSSY
+from gossip_hvd.auto.findings import SHUFFLED_DATA
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.checks import checked_steps
-from gossip_hvd.tuning.config import ALL_REDUCES, LOSSY
-from gossip_hvd.tuning.findings import SHUFFLED_DATA
 
 pytestmark = pytest.mark.large_model
 

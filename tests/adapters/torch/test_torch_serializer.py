@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 import torch
 
+from gossip_hvd.anywhere.elastic import state_sender
+from gossip_hvd.anywhere.sockets.links import SocketMessage
 from gossip_hvd.buffer import pieces
 from gossip_hvd.checkpoint.serializer import LARGE, StateSerializer, in_common
-from gossip_hvd.elastic import state_sender
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.torch.core.model.saved import FORMAT
-from gossip_hvd.transport.sockets.links import SocketMessage
 
 
 def test_large_tensors_are_sent_once() -> None:

@@ -8,12 +8,12 @@ from collections import Counter
 import numpy as np
 import pytest
 
-from gossip_hvd.batches.shares import Batching, Division
-from gossip_hvd.batches.step_division import StepDivision, StepShape
+from gossip_hvd.job.batches.shares import Batching, Division
+from gossip_hvd.job.batches.step_division import StepDivision, StepShape
 
 pytest.importorskip("torch")
 
-from gossip_hvd.torch.core.data.short_step import divide_among_ranks, exceeds_shares
+from gossip_hvd.anywhere.data.short_step import divide_among_ranks, exceeds_shares
 
 
 @pytest.mark.parametrize(

@@ -16,10 +16,10 @@ from warned import warned
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.checks.slow_machines import SlowMachines
-from gossip_hvd.batches.machine_speeds import StepTimes
-from gossip_hvd.batches.sample_weight import DividedStep, sample_weight_of
-from gossip_hvd.batches.speeds import declare_samples
 from gossip_hvd.job import session
+from gossip_hvd.job.batches.machine_speeds import StepTimes
+from gossip_hvd.job.batches.sample_weight import DividedStep, sample_weight_of
+from gossip_hvd.job.batches.speeds import declare_samples
 from gossip_hvd.torch import ddp
 
 
@@ -75,7 +75,7 @@ def test_a_slow_link_is_named_with_what_would_pay(me: Rank) -> None:
 def test_the_link_is_blamed_only_for_steps_after_auto_has_chosen(me: Rank) -> None:
     with warned(me):
         train_for_a_minute(me, [1, 1], 7, recipe="auto")
-    no_trials = mock.patch("gossip_hvd.tuning.policy.BRIEF", 60.0)  # They would go by real times.
+    no_trials = mock.patch("gossip_hvd.auto.policy.BRIEF", 60.0)  # They would go by real times.
     with warned(me, "the link makes the job slower"), no_trials:
         train_for_a_minute(me, [0.125, 0.125], 0.875, recipe="auto")
 

@@ -14,8 +14,8 @@ from test_torch_sharded import Run as Sharded
 from warned import warned
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.analysis.report.report import Report
-from gossip_hvd.analysis.report.run import read_run
+from gossip_hvd.tools.report.report import Report
+from gossip_hvd.tools.report.run import read_run
 
 JOBS = [Job(2, "node"), Job(3, "node"), Job(3, "world", 2), Job(4, sites="0,2;1;3")]
 

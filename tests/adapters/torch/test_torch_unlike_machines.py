@@ -8,8 +8,8 @@ import pytest
 import torch
 from torch.utils.data import TensorDataset
 
-from gossip_hvd.torch.core.data.fingerprint import fingerprint_of, is_same_data
-from gossip_hvd.torch.core.data.row_check import RowCheck, hash_rows
+from gossip_hvd.anywhere.data.fingerprint import fingerprint_of, is_same_data
+from gossip_hvd.anywhere.data.row_check import RowCheck, hash_rows
 
 
 class Augmented(torch.utils.data.Dataset):
@@ -101,7 +101,7 @@ def test_data_that_has_other_keys_than_numbers_is_known_by_its_length():
 
 def test_a_schedule_goes_on_at_the_same_step_on_a_machine_with_more_ranks():
     pytest.importorskip("accelerate")
-    from gossip_hvd.torch.trainers.accelerate.schedule import RepeatedSchedule
+    from gossip_hvd.anywhere.trainers.accelerate.schedule import RepeatedSchedule
 
     def machine(ranks):
         optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], 1.0)
@@ -126,7 +126,7 @@ def test_a_generating_trainer_cuts_its_prompts_for_the_ranks_of_all_machines(mon
     pytest.importorskip("transformers")
     from accelerate.utils import DataLoaderConfiguration
 
-    from gossip_hvd.torch.trainers.hugging_face import data
+    from gossip_hvd.anywhere.trainers.hugging_face import data
 
     monkeypatch.setattr(data, "ddp", SimpleNamespace(size=lambda: 5, rank=lambda: 3))
     state = SimpleNamespace(num_processes=2, process_index=1)

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from gossip_hvd.adapter.gossip_permit import first_reader
 from gossip_hvd.adapter.variables.front import training_of
 from gossip_hvd.adapter.variables.training import VariablesTraining
+from gossip_hvd.auto.gossip_permit import first_reader
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.tensorflow.joining import meet_other_ranks

@@ -8,10 +8,10 @@ from typing import Any, TypeGuard
 import numpy as np
 import torch
 
-from gossip_hvd.adapter.sampling import hyperparameters
-from gossip_hvd.adapter.sampling.hyperparameters import Details, Reading
-from gossip_hvd.adapter.sampling.sampler import Values
-from gossip_hvd.adapter.sampling.samples import (
+from gossip_hvd.auto.sampling import hyperparameters
+from gossip_hvd.auto.sampling.hyperparameters import Details, Reading
+from gossip_hvd.auto.sampling.sampler import Values
+from gossip_hvd.auto.sampling.samples import (
     Floats,
     Probe,
     Sample,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.sampling.samples import is_sampled
+from gossip_hvd.auto.sampling.samples import is_sampled
 from gossip_hvd.job.collective_count import CAUSE, count_collectives
 from gossip_hvd.torch.core.checks.masks import masks_among, untrained_beside
 from gossip_hvd.torch.core.checks.observers import TorchCheck

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from gossip_hvd.adapter.sampling.samples import is_sampled
+from gossip_hvd.auto.sampling.samples import is_sampled
 from gossip_hvd.torch.core.checks.observers import TorchCheck
 from gossip_hvd.torch.core.hooks import modules
 

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from gossip_hvd.adapter.checks.check import Check
 from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.sampling.sampler import StepSampler
+from gossip_hvd.auto.sampling.check import Check
+from gossip_hvd.auto.sampling.sampler import StepSampler
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.lr_correction.history import Trial
-from gossip_hvd.lr_correction.response import StepResponse
+from gossip_hvd.engine.lr_correction.history import Trial
+from gossip_hvd.engine.lr_correction.response import StepResponse
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
 
 if TYPE_CHECKING:

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gossip_hvd.adapter.sampling.samples import Floats, GradientBlocks
+from gossip_hvd.auto.sampling.samples import Floats, GradientBlocks
 from gossip_hvd.buffer.sampling import places_in, places_of_blocks
 from gossip_hvd.torch.core.operations.dtensors import local
 from gossip_hvd.torch.core.operations.precision import host_float64

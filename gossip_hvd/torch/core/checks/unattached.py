@@ -14,7 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.registry import running
-from gossip_hvd.job.run_seed import STARTUP
+from gossip_hvd.anywhere.supervisor.run_seed import STARTUP
 from gossip_hvd.settings import PREFIX
 
 ALLOWED = 2

@@ -14,13 +14,13 @@ from typing import Any, cast
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
-from gossip_hvd.batches.sample_weight import LOADER, Position, sample_weight_of
-from gossip_hvd.batches.shares import Batching, Division
-from gossip_hvd.batches.speeds import AUTO, POSITIVE, gather_settings, is_count, is_speed
-from gossip_hvd.batches.step_division import StepDivision, StepShape
-from gossip_hvd.batches.step_planner import PrefetchPlanner, working_seconds
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.job.batches.sample_weight import LOADER, Position, sample_weight_of
+from gossip_hvd.job.batches.shares import Batching, Division
+from gossip_hvd.job.batches.speeds import AUTO, POSITIVE, gather_settings, is_count, is_speed
+from gossip_hvd.job.batches.step_division import StepDivision, StepShape
+from gossip_hvd.job.batches.step_planner import PrefetchPlanner, working_seconds
 from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.data.epochs import epoch_order, micro_batches
 

@@ -19,7 +19,7 @@ import torch
 from numpy.typing import NDArray
 from torch.utils.data import Sampler
 
-from gossip_hvd.batches.shares import LEAST, Division
+from gossip_hvd.job.batches.shares import LEAST, Division
 
 Order = NDArray[np.int64]
 """The indices of an epoch's samples, in the order in which all ranks together read them."""

@@ -17,7 +17,6 @@ from typing import Any, NamedTuple, TypeVar, cast
 import numpy as np
 import torch
 
-from gossip_hvd.batches.sample_weight import sample_weight_of
 from gossip_hvd.buffer import device
 from gossip_hvd.buffer.device import (
     Chunks,
@@ -39,6 +38,7 @@ from gossip_hvd.compression.scaled import Scaled
 from gossip_hvd.compression.sparse import TopK
 from gossip_hvd.engine.arithmetic.device_stage import runs_on_device
 from gossip_hvd.job import session
+from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.methods import Method
 from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.device import cuda, scaled

@@ -16,15 +16,15 @@ import psutil
 import torch
 
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.anywhere.rendezvous.run_folder import current_run
+from gossip_hvd.anywhere.supervisor.unattached import stop_program
+from gossip_hvd.anywhere.terminal.screen import tell_at_start
 from gossip_hvd.buffer import device
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import ranks
-from gossip_hvd.job.unattached import stop_program
 from gossip_hvd.quantities import amount
-from gossip_hvd.rendezvous.run_folder import current_run
 from gossip_hvd.settings import setting
-from gossip_hvd.terminal.screen import tell_at_start
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory
 

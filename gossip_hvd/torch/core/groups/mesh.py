@@ -8,10 +8,10 @@ from typing import Any
 import torch
 
 from gossip_hvd.advice import name_of
+from gossip_hvd.anywhere.ddp import torchrun
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.environment import variables
-from gossip_hvd.torch.core.groups import torchrun
 from gossip_hvd.torch.core.groups.default_group import init_process_group
 from gossip_hvd.torch.core.operations import compat, dtensors
 

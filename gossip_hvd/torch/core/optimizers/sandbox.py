@@ -23,7 +23,7 @@ import torch
 from torch.optim import Optimizer
 
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.lr_correction.response import RATES
+from gossip_hvd.engine.lr_correction.response import RATES
 from gossip_hvd.torch.core.hooks.wrapped import HISTORY
 
 GLOBAL_STEP_HOOKS = "_global_optimizer_pre_hooks", "_global_optimizer_post_hooks"

@@ -1,6 +1,6 @@
 """Finds out how an optimizer of PyTorch steps each parameter, as ``lr_correction`` needs to know.
 
-New optimizers of the same class and options train a small tensor; ``lr_correction/response.py``
+New optimizers of the same class and options train a small tensor; ``engine/lr_correction/response.py``
 says with which gradients, and what follows from the steps.
 """
 
@@ -11,7 +11,7 @@ from typing import NamedTuple
 import torch
 from torch.optim import Optimizer
 
-from gossip_hvd.lr_correction.response import (
+from gossip_hvd.engine.lr_correction.response import (
     LINEAR,
     StepResponse,
     decay_follows_rate,

@@ -1,6 +1,6 @@
 """A node's reduction with the habits of ``DistributedDataParallel``.
 
-Operations start in the same order on all ranks. ``torch/ddp/wrappers.py`` says when DDP's own
+Operations start in the same order on all ranks. ``anywhere/ddp/wrappers.py`` says when DDP's own
 reducer is replaced by this.
 """
 

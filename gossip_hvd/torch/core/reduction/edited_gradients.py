@@ -14,7 +14,7 @@ import torch
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.batches.sample_weight import sample_weight_of
+from gossip_hvd.job.batches.sample_weight import sample_weight_of
 
 REMEDY = "Leave that option out, and run all passes of a step but its last within model.no_sync()."
 

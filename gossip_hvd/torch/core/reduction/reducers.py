@@ -10,16 +10,16 @@ from typing import Any
 import torch
 
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.batches.sample_weight import sample_weight_of
+from gossip_hvd.auto.candidates import LOSSY
 from gossip_hvd.buffer.layout import bucket_bytes
 from gossip_hvd.engine.flights.backward import is_worth_predicting
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Calls, Facts
+from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.torch.core.operations.backend import horovod, watched
 from gossip_hvd.torch.core.operations.precision import host_float64
 from gossip_hvd.torch.core.reduction.replaced_gradients import average_over_all_ranks
-from gossip_hvd.tuning.config import LOSSY
 
 
 @dataclass(frozen=True)

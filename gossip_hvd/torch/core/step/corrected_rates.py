@@ -19,8 +19,8 @@ import torch
 from gossip_hvd import messages
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.lr_correction.history import Trial
-from gossip_hvd.lr_correction.response import StepResponse
+from gossip_hvd.engine.lr_correction.history import Trial
+from gossip_hvd.engine.lr_correction.response import StepResponse
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer
 from gossip_hvd.torch.core.optimizers.sampled_optimizer import SampledOptimizer
 from gossip_hvd.torch.core.optimizers.sandbox import decay_keys

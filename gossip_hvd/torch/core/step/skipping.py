@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.skip_rate import SkipRate
+from gossip_hvd.auto.guards.skip_rate import SkipRate
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.torch.core.hooks.gradient_reads import GradientReads
 from gossip_hvd.torch.core.operations import compat

@@ -11,7 +11,6 @@ import numpy as np
 import torch
 from torch.utils.hooks import RemovableHandle
 
-from gossip_hvd.adapter.checks.gossip_guards import WeightEdits
 from gossip_hvd.adapter.checks.merged_model import checking_merge
 from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.front import Gossip
@@ -20,10 +19,11 @@ from gossip_hvd.adapter.option_facts import facts_of
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.advice import either, name_of
-from gossip_hvd.batches.sample_weight import sample_weight_of
+from gossip_hvd.auto.guards.habits import WeightEdits
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.job.agreement import require_agreement
+from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.job.context import Session
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.core.checks.masks import require_equal_masks, untrained_beside

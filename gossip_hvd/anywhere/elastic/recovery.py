@@ -1,0 +1,71 @@
+"""Restores saved state in a job that continues when nodes are lost, and that others can join."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from gossip_hvd.advice import name_of
+from gossip_hvd.anywhere.elastic.commits import Joining
+from gossip_hvd.buffer.layout import Layout
+from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.saving.state import Saved
+from gossip_hvd.errors import ConfigError
+from gossip_hvd.job.recovery import Commits, ProgramState, Recovery, T
+from gossip_hvd.topology.sites import AUTO
+
+if TYPE_CHECKING:
+    from gossip_hvd.anywhere.elastic.session import LastingSession
+
+
+class LastingRecovery(Recovery):
+    """Relies on no node to keep its state. ``Recovery`` says what each method means."""
+
+    def __init__(self, session: LastingSession) -> None:
+        detects_sites = session.arguments["sites"] == AUTO
+        super().__init__(session.world, session.cluster, detects_sites=detects_sites)
+        self._session = session
+
+    def resume(self, restore: Callable[[], None]) -> None:
+        """A loop also begins again when a node has joined; then the job is ahead of its files."""
+        newest_model = self._session.model_count - 1
+        if not self._session.reductions().get(newest_model):
+            restore()
+
+    def require_reachable(self, number: int, reductions: int) -> None:
+        """The ranks agree on a view by the number of a round, so that number must not fall."""
+        if number >= reductions:
+            return
+        what, roster = "a return to an earlier round", self._session.roster
+        roster.agree_on_view(what)
+        if self._session.job.operations.program_view.number:
+            raise ConfigError(
+                f"this job is at round {reductions}, and since nodes have been lost or have joined "
+                f"it cannot go back to round {number}: restore a checkpoint before the first step."
+            )
+        roster.fix_nodes(what)
+
+    def before_saving(self, drain: Callable[[], None]) -> None:
+        """Apply the round in flight: no node can rely on another one to send its part again."""
+        drain()
+
+    def read_checkpoint(
+        self, nodes: Sequence[Sequence[int]], own: Callable[[], T], mean: Callable[[], T]
+    ) -> T:
+        """All nodes start from the mean of the saved replicas."""
+        return mean()
+
+    def agreed_state(
+        self, state: Mapping[str, Any], engine: Engine, earlier_layouts: Sequence[Layout]
+    ) -> Saved:
+        """A state belongs to certain nodes, which must all send their parts of it again."""
+        self._session.roster.keep_nodes(f"gossip.load_state_dict (unlike {name_of('hvd.restore')})")
+        saved = super().agreed_state(state, engine, earlier_layouts)
+        self.require_reachable(saved.round, engine.reductions)
+        return saved
+
+    def commits(self, state: ProgramState, known: Commits) -> Commits:
+        """Nodes join at the commits of the state."""
+        if isinstance(known, Joining):
+            return known
+        return Joining(self._session.job, state, self._session.observe_new_nodes)

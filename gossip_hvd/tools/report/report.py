@@ -1,0 +1,281 @@
+"""``Report``: all that a report shows of one run, as sentences, numbers and charts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime, timedelta, timezone
+from functools import cached_property
+
+import numpy as np
+
+from gossip_hvd.methods.plan import PAPERS
+from gossip_hvd.tools.report.chart import BarChart, Chart, GridChart, Line, LineChart, short
+from gossip_hvd.tools.report.curves import Curve, curves, in_order
+from gossip_hvd.tools.report.measures import measured
+from gossip_hvd.tools.report.pairs import Pairs, pairs
+from gossip_hvd.tools.report.run import Run
+from gossip_hvd.tools.report.spending import (
+    COMPUTING,
+    MESSAGES,
+    PARTS,
+    fewer_waits,
+    milliseconds,
+    missed_overlap,
+    parts_of,
+    percent,
+    spending,
+    suggestion,
+)
+from gossip_hvd.tools.report.times import STRAGGLER, RankTimes, rank_times
+from gossip_hvd.tools.report.uplinks import Uplink, uplinks
+
+AXES = {"steps": "steps", "seconds": "seconds", "megabytes": "MB sent by a node"}
+"""What curves are drawn against: an attribute of ``Curve``, and its name with its unit."""
+
+
+MOST = 5
+"""Slow ranks or pairs that one sentence lists."""
+
+WORTH_A_LOOK = 20
+"""Percent of a step from which the cost next to computing gets a suggestion too."""
+
+
+class Report:
+    """One run, and all that a report shows of it.
+
+    Args:
+        run: as read.
+
+    Attributes:
+        run: as given.
+        predicted: some of ``measures.MEASURES``, as the caller has predicted them.
+        bandwidth: bytes per second of an uplink, if the caller knows them.
+    """
+
+    def __init__(self, run: Run) -> None:
+        self.run = run
+        self.predicted: Mapping[str, float] = {}
+        self.bandwidth: float | None = None
+
+    @cached_property
+    def times(self) -> list[RankTimes]:
+        """Of every rank."""
+        return rank_times(self.run)
+
+    @cached_property
+    def pairs(self) -> Pairs:
+        """Of nodes."""
+        return pairs(self.run)
+
+    @cached_property
+    def uplinks(self) -> list[Uplink]:
+        """Of sites."""
+        return uplinks(self.run)
+
+    @cached_property
+    def curves(self) -> dict[str, Curve]:
+        """By name."""
+        return curves(self.run)
+
+    @cached_property
+    def measured(self) -> dict[str, float]:
+        """See ``measures.MEASURES``."""
+        return measured(self.run, self.times, self.pairs)
+
+    @property
+    def method(self) -> str:
+        """Of the first model; if the job has chosen it, in that job's words."""
+        facts = next(iter(self.run.models.values()), {})
+        return str(facts.get("exchange", facts.get("method", "none")))
+
+    @property
+    def timing(self) -> str:
+        """Of the first model, at the end; files have the papers' names, such as ``"atc"``."""
+        found = str(next(iter(self.run.models.values()), {}).get("timing", "not recorded"))
+        return next((name for name, paper in PAPERS.items() if paper == found), found)
+
+    @property
+    def steps(self) -> int:
+        """Of the rank that has made most."""
+        return max((len(its.main) for its in self.run.ranks.values()), default=0)
+
+    @property
+    def facts(self) -> dict[str, str]:
+        """Which run this is: when, for how long, on what, and by which command."""
+        run, found = self.run, {}
+        with suppress(OverflowError, ValueError, OSError):  # a clock beyond every calendar
+            started = datetime.fromtimestamp(run.ranks[min(run.ranks)].wall, timezone.utc)
+            found["started"] = f"{started:%Y-%m-%d %H:%M} UTC"
+            long = f"{timedelta(seconds=round(run.seconds))} h"
+            length = f"{short(run.seconds)} s" if run.seconds < 120 else long
+            found["length"] = f"{self.steps} steps; {length} with the set-up"
+        sizes = " + ".join(str(len(site)) for site in run.machines)
+        return found | {
+            "nodes": f"{len(run.nodes)}" + f" sites of {sizes} machines" * bool(sizes),
+            "ranks": str(sum(map(len, run.nodes))),
+            "method": self.method,
+            "timing": self.timing,
+            "command": run.command or "not recorded",
+        }
+
+    def sentences(self) -> Iterator[tuple[str, bool]]:
+        """What a reader should know first, and whether it is about something slow."""
+        if not self.times:
+            yield "No whole training step was observed.", False
+            return
+        yield from self._savings()
+        yield from self._largest_costs()
+        yield from self._busiest_uplink()
+        fastest = {f"{one.rank} on {one.host}": one.score for one in self.times}
+        if slow := _slow(fastest):
+            yield f"Ranks that compute slower than the fastest one: {slow}.", True
+        if slow := _slow({str(one.rank): one.own_score for one in self.times}):
+            yield f"Ranks that compute slower than at their own best: {slow}.", True
+        rate = self.pairs.rate
+        if slow_pairs := self.pairs.slow:
+            shown = [f"{j} to {i}: {short(rate[i, j] / 1e6)} MB/s" for i, j in slow_pairs[:MOST]]
+            more = f" and {len(slow_pairs) - MOST} more" if len(slow_pairs) > MOST else ""
+            usual = short(float(np.nanmedian(rate)) / 1e6)
+            yield f"Slow ways from node to node ({usual} is usual): {', '.join(shown)}{more}.", True
+        if not (self.pairs.slow or any(one.slow for one in self.times)):
+            yield "No rank and no pair of nodes is slow.", False
+        if fallbacks := sum(s.fallbacks for its in self.run.ranks.values() for s in its.main):
+            yield f"Messages had to be sent again, in full, {fallbacks} times.", False
+        yield from self._about_nodes()
+        if self.run.missing:
+            ranks = ", ".join(map(str, self.run.missing))
+            yield f"There are no files of ranks {ranks}: copy them into the run's folder.", True
+        if not all(its.ended for rank, its in self.run.ranks.items() if rank not in self.run.lost):
+            yield "The job has not ended by hvd.shutdown(), so the last steps may be missing.", True
+
+    def _savings(self) -> Iterator[tuple[str, bool]]:
+        """What the job has chosen by itself, as its last line has said."""
+        for facts in self.run.models.values():
+            if text := str(facts.get("savings", "")):
+                yield text[0].upper() + text[1:], False
+
+    def _largest_costs(self) -> Iterator[tuple[str, bool]]:
+        """The largest part of a step, with what to try; after computing, also the next one."""
+        spent = spending(self.times)
+        (first, second, *_), seconds = spent, list(spent.values())
+        shares, step = percent(seconds), milliseconds(seconds, sum(seconds))[-1]
+        largest = f"The largest cost is {first}: {shares[0]}% of a step of {step} ms."
+        yield f"{largest} {self._suggestion(first)}", False
+        if first == COMPUTING and shares[1] >= WORTH_A_LOOK:
+            yield f"Next is {second}: {shares[1]}%. {self._suggestion(second)}", False
+        if shares[list(spent).index(MESSAGES)] >= WORTH_A_LOOK:
+            model = next(iter(self.run.models.values()), {})
+            if sentence := missed_overlap(model, self.times):
+                yield sentence, False
+
+    def _busiest_uplink(self) -> Iterator[tuple[str, bool]]:
+        if not self.uplinks:
+            return
+        one = max(self.uplinks, key=lambda uplink: uplink.rate)
+        load = f", {one.rate / self.bandwidth:.0%} of its bandwidth" if self.bandwidth else ""
+        words = (
+            f"The busiest uplink, of site {one.site}, carries {short(one.rate * one.step / 1e6)} "
+            f"MB in a step: {short(one.rate * 8e-6)} Mbit/s on average{load}. It is in use for "
+            f"{one.busy:.0%} of the time."
+        )
+        yield words, False
+
+    def _suggestion(self, part: str) -> str:
+        """What to try against a part; a slow rank is blamed if its delay explains half of it."""
+        spent, slowest = spending(self.times), min(self.times, key=lambda one: one.score)
+        delay = slowest.compute - spent[COMPUTING]
+        blamed = slowest.score < STRAGGLER and delay >= spent[part] / 2
+        model = next(iter(self.run.models.values()), {})
+        found = suggestion(part, slowest.rank if blamed else None, bool(self.pairs.slow))
+        return found or fewer_waits(model, self.times, len(self.run.nodes))
+
+    def _about_nodes(self) -> Iterator[tuple[str, bool]]:
+        """Which nodes were lost, and where to see those that have joined."""
+        lost = self.run.lost
+        for number in sorted(set(lost.values())):
+            ranks = ", ".join(str(rank) for rank in sorted(lost) if lost[rank] == number)
+            yield f"Ranks {ranks} were lost; the others trained on from round {number}.", True
+        for later in sorted(self.run.folder.glob("from-round-*")):
+            yield f"New nodes have joined: see the folder {later.name} for what followed.", False
+
+    @property
+    def time_charts(self) -> list[BarChart]:
+        """Where the time of one step goes, by rank, if a whole step was observed."""
+        if not self.times:
+            return []
+        rows = [(f"rank {t.rank}", parts_of(t)) for t in self.times]
+        return [BarChart("Seconds of one step", PARTS, rows)]
+
+    @property
+    def segment_charts(self) -> list[BarChart]:
+        """Ξ of each segment after the last sample, if there is one."""
+        estimates = [one for its in self.run.ranks.values() for _, one in its.estimates]
+        if not estimates or len(estimates[-1].segments) < 2:
+            return []
+        last = estimates[-1]
+        rows = [(name, (distance,)) for name, distance in last.segments.items()]
+        return [BarChart("Consensus distance by segment", (f"after round {last.number}",), rows)]
+
+    @property
+    def pair_charts(self) -> list[Chart]:
+        """Rounds, bytes and rates of all pairs of nodes, if any have met."""
+        found, slow = self.pairs, frozenset(self.pairs.slow)
+        if not found.nbytes.any():
+            return []
+        return [
+            GridChart("Rounds in which two nodes met", found.rounds),
+            GridChart("MB received", found.nbytes / 1e6),
+            GridChart("MB/s while a transfer is under way", found.rate / 1e6, slow),
+        ]
+
+
+def _slow(scores: dict[str, float]) -> str:
+    """The ranks with a low score, the slowest first; empty if there is none."""
+    found = sorted((score, name) for name, score in scores.items() if score < STRAGGLER)
+    words = [f"{name} ({score:.0%} of the speed)" for score, name in found[:MOST]]
+    more = f" and {len(found) - MOST} more" if len(found) > MOST else ""
+    return ", ".join(words) + more
+
+
+def learning(reports: Sequence[Report]) -> dict[str, list[Chart]]:
+    """For each name that a program has logged, its curves of all runs against every axis."""
+    names = in_order(name for report in reports for name in report.curves)
+    axes = dict(AXES)
+    if not any(report.pairs.nbytes.any() for report in reports):
+        del axes["megabytes"]
+    return {
+        name: [
+            LineChart(
+                f"{name} by {axis.split()[0] if what != 'megabytes' else 'bytes'}",
+                axis,
+                _lines(reports, name, what),
+                named=len(reports) > 1,
+            )
+            for what, axis in axes.items()
+        ]
+        for name in names
+    }
+
+
+def _lines(reports: Sequence[Report], name: str, axis: str) -> list[Line]:
+    """One line for each run that has logged this name."""
+    found = [
+        (style, report.run.name, report.curves.get(name)) for style, report in enumerate(reports)
+    ]
+    return [
+        Line(run, style, getattr(curve, axis), curve.values)
+        for style, run, curve in found
+        if curve is not None
+    ]
+
+
+def charts(reports: Sequence[Report]) -> Iterator[tuple[str, Chart]]:
+    """Every chart of a report, with a name of its own."""
+    for found in learning(reports).values():
+        for chart in found:
+            yield chart.title, chart
+    for report in reports:
+        before = f"{report.run.name} " if len(reports) > 1 else ""
+        for chart in (*report.time_charts, *report.segment_charts, *report.pair_charts):
+            yield before + chart.title, chart
