@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -18,40 +19,61 @@ import gossip_hvd
 
 PACKAGE = Path(gossip_hvd.__file__).parent
 
+ENTRANCES = {
+    *("__main__", "cli", "costs", "simulate"),
+    *("torch/accelerate", "torch/ddp", "torch/lightning", "torch/pytorch_lightning"),
+    "torch/transformers",
+}
+"""The public modules of ``anywhere/`` and ``tools/``; all else outside these is the plug-in."""
+
 LAYERS: tuple[tuple[str, ...], ...] = (
     ("__main__",),
-    ("cli", "keras"),
-    ("commands",),
-    ("info", "costs", "simulate", "supervisor"),
-    ("analysis/measure",),
+    ("cli",),
+    ("tools/commands",),
+    ("tools/info", "costs", "simulate"),
+    ("tools/measure", "tools/torch_problems"),
+    ("tools",),
+    ("torch/lightning",),
+    ("torch/accelerate", "torch/ddp", "torch/pytorch_lightning", "torch/transformers"),
+    ("anywhere",),
+    ("anywhere/trainers",),
+    ("anywhere/supervisor", "anywhere/ddp"),
+    ("anywhere/data", "anywhere/loop"),
+    ("anywhere/elastic",),
+    ("anywhere/terminal",),
+    ("anywhere/rendezvous",),
+    ("anywhere/sockets",),
+    # The plug-in.
+    ("keras",),
     ("tensorflow",),  # above torch only because Keras may run on PyTorch
     ("torch",),
-    ("torch/trainers", "torch/selftests", "torch/elastic"),
-    ("torch/ddp", "torch/__init__"),  # The second looks up the names of Horovod's interface.
+    ("torch/elastic",),
+    ("torch/__init__",),  # It looks up the names of Horovod's interface.
     ("torch/horovod_api", "torch/keras_backend"),
     ("torch/core/model", "torch/core/groups", "torch/core/data"),
     ("torch/core/step",),
     ("torch/core/checks", "torch/core/optimizers"),
     ("torch/core/reduction",),
     ("torch/core/device", "torch/core/hooks"),
-    ("adapter/variables", "loop"),
+    ("adapter/variables",),
     ("torch/core/operations", "adapter"),
-    ("elastic", "analysis"),
-    ("checkpoint", "terminal"),
-    ("batches",),
+    ("auto/guards",),
+    ("auto/sampling",),
+    ("auto", "checkpoint"),
+    ("job/batches",),
     ("job",),
-    ("observe", "rendezvous"),
+    ("observe",),
     ("engine/saving/state",),
     ("engine", "collectives", "settings"),
-    ("transport/sockets", "tuning"),
     ("transport/world",),
     ("transport/mpi", "transport/simulated"),
     ("methods", "transport"),
-    ("compression", "lr_correction"),
+    ("compression", "engine/lr_correction"),
     ("buffer", "topology", "failures"),
     ("seeded_random", "schedules", "__init__"),
     ("addresses", "host", "minimum_versions", "quantities", "serialization"),
     ("advice", "errors", "horovod_only", "messages", "profiling"),
+    ("output_streams",),
 )
 """All layers, the highest first. A unit may import units of lower layers, not of its own layer.
 
@@ -59,17 +81,21 @@ A unit is a folder or a file. The package's ``__init__`` is in a low layer,
 because it imports only the version and the errors.
 """
 
+OF_PYTORCH = (
+    *("anywhere/data/", "anywhere/ddp/", "anywhere/trainers/"),
+    *("tools/info/selftests/", "tools/torch_problems/"),
+)
 IMPORTERS = {
     "mpi4py": ("transport/mpi/",),
     "horovod": ("torch/", "tensorflow/"),
-    "torch": ("torch/",),
-    "tensorflow": ("tensorflow/",),
-    "keras": ("tensorflow/",),
-    "rich": ("commands/",),
+    "torch": ("torch/", *OF_PYTORCH),
+    "tensorflow": ("tensorflow/", "tools/info/selftests/"),
+    "keras": ("tensorflow/", "tools/info/selftests/"),
+    "rich": ("tools/commands/",),
 }
 
 PUBLIC_IN_TORCH = {
-    *("accelerate", "compression", "distributed", "functions", "large_batch", "lightning"),
+    *("accelerate", "compression", "ddp", "distributed", "functions", "large_batch", "lightning"),
     *("mpi_ops", "optimizer", "pytorch_lightning", "shuffle", "sync_batch_norm", "transformers"),
 }
 
@@ -165,15 +191,40 @@ def test_every_unit_has_a_layer() -> None:
 
 
 def test_imports_go_down_only() -> None:
+    upward = []
     for path in FILES:
         here = unit(path)
         for one in imports(path):
             there = unit_of(one.module)
             if there is None or there == here or one.typing_only or here not in LAYER_OF:
                 continue
-            assert LAYER_OF[there] < LAYER_OF[here], (
-                f"gossip_hvd/{path}:{one.line} imports {one.module}: {there} is not below {here}"
-            )
+            if LAYER_OF[there] >= LAYER_OF[here]:
+                upward.append(f"{path}:{one.line} imports {one.module}")
+    assert not upward, "\n".join(upward)
+
+
+def is_of_plug_in(path: Path) -> bool:
+    return path.parts[0] not in ("anywhere", "tools") and unit(path) not in ENTRANCES
+
+
+def test_the_plug_in_imports_neither_anywhere_nor_the_tools() -> None:
+    """Not even for annotations; ``job/backend.py`` alone loads a module by its name."""
+    for path in filter(is_of_plug_in, FILES):
+        for one in imports(path):
+            is_ours = one.module.startswith("gossip_hvd.")
+            assert not is_ours or is_of_plug_in(file_of(one.module)), f"{path}:{one.line}"
+
+
+def test_the_top_has_few_folders_and_they_form_no_circle() -> None:
+    folders = {path.parts[0] for path in FILES if len(path.parts) > 1}
+    assert len(folders) <= 18
+    needs: dict[str, set[str]] = {folder: set() for folder in folders}
+    for path in FILES:
+        if path.parts[0] in folders and unit(path) not in ENTRANCES:
+            ours = [file_of(one.module) for one in imports(path) if unit_of(one.module)]
+            tops = {one.parts[0] for one in ours if unit(one) not in ENTRANCES}
+            needs[path.parts[0]] |= tops & folders - {path.parts[0]}
+    TopologicalSorter(needs).prepare()  # It raises CycleError.
 
 
 def test_imports_have_no_cycles() -> None:
@@ -221,10 +272,10 @@ def test_only_one_kind_of_session_knows_that_nodes_may_be_lost() -> None:
         for path in FILES
         for one in imports(path)
         if unit_of(one.module)
-        and str(file_of(one.module)).startswith("elastic/")
-        and not str(path).startswith(("elastic/", "commands/"))
+        and str(file_of(one.module)).startswith("anywhere/elastic/")
+        and not str(path).startswith(("anywhere/elastic/", "tools/commands/"))
     }
-    assert outside == {("adapter/start.py", "gossip_hvd.anywhere.elastic.session")}
+    assert outside == {("anywhere/backend.py", "gossip_hvd.anywhere.elastic.session")}
 
 
 def loaded_by(statement: str) -> set[str]:
@@ -302,19 +353,19 @@ WIDENS = re.compile(r"\.double\(\)$|\b(to|type|as_tensor)\([^()]*torch\.(float64
 
 def test_tensors_are_widened_by_host_float64_only() -> None:
     """Other ways raise on a device without float64, or silently give zeros."""
-    for path in [one for one in FILES if one.parts[0] == "torch"]:
+    for path in [one for one in FILES if one.as_posix().startswith(IMPORTERS["torch"])]:
         for node in () if path.as_posix() in WIDEN_THEMSELVES else nodes_of(path):
             if isinstance(node, ast.Call):
                 assert not WIDENS.search(ast.unparse(node)), f"gossip_hvd/{path}:{node.lineno}"
 
 
-LOGS_ITSELF = "messages/"
+LOGS_ITSELF = "messages.py"
 """Where the standard library's ``logging`` may make a logger."""
 
 
 def test_sampling_and_correcting_import_no_check() -> None:
     for path in FILES:
-        if path.as_posix().startswith(("adapter/sampling/", "adapter/corrector.py")):
+        if path.as_posix().startswith(("auto/sampling/", "adapter/corrector.py")):
             assert not [one for one in imports(path) if ".checks" in one.module], path
 
 

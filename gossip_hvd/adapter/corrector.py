@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from gossip_hvd import messages
+from gossip_hvd.adapter.model import model_of
 from gossip_hvd.auto.findings import CLIPPING, Finding
 from gossip_hvd.auto.sampling.sampler import Subscriber, Values
 from gossip_hvd.auto.sampling.samples import Floats, Probe
@@ -28,7 +29,7 @@ class Corrector(Subscriber):
     _doubts = 0
 
     def start(self) -> bool:  # noqa: D102
-        model = self.sampler.model()
+        model = model_of(self.sampler)
         return bool(model and model.corrects_lr) and self.sampler.speaks_for_node
 
     def is_due(self) -> bool:  # noqa: D102

@@ -12,7 +12,6 @@ from gossip_hvd import messages
 from gossip_hvd.adapter import effects
 from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.anywhere.terminal.screen import report_transfer_once
 from gossip_hvd.auto.candidates import ExchangeConfig, HostLibrary
 from gossip_hvd.auto.evidence import EvidenceRecord
 from gossip_hvd.auto.gossip_permit import GossipPermit
@@ -30,6 +29,7 @@ from gossip_hvd.engine.flights.backward import why_it_blocks
 from gossip_hvd.engine.progress import ThreadProgress
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.job.context import Session
+from gossip_hvd.job.transfers import report_transfer_once
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import of_method, plain_name
 from gossip_hvd.methods.recipes import AUTO

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from gossip_hvd.auto.tuner import tuner_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.quantities import amount
 
@@ -50,8 +51,8 @@ class FirstRounds:
         begin = min(self._sent)
         if complete == begin or engine.number + 1 < self._first + ROUNDS:
             return None
-        steps = engine.tuner.steps
-        if steps.count == 1 or engine.tuner.awaits_review:  # It may end this trial.
+        steps = tuner_of(engine).steps
+        if steps.count == 1 or tuner_of(engine).awaits_review:  # It may end this trial.
             return None
         of_round = (sent - self._sent[begin]) * len(engine.node_ranks) / (complete - begin)
         which = f" of one of its {models} optimizers" if models > 1 else ""

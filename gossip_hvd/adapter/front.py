@@ -48,7 +48,7 @@ class Gossip:
             ...     if choice and choice.baseline_step:
             ...         print(f"{choice.exchange}: {choice.baseline_step / choice.step:.2f}")
         """
-        return self._model.engine.tuner.choice
+        return self._model.tuner.choice
 
     @property
     def options(self) -> EngineOptions:
@@ -148,7 +148,7 @@ class Gossip:
         model.at_next_reduction.pop(START_CHECK, None)
         if model.options.limit and not model.method.needs.replicated:
             self.average_parameters()  # The first step also merges the optimizers' states.
-            model.engine.tuner.end_gossip()
+            model.tuner.end_gossip()
 
     def begin_at(self, number: int) -> None:
         """Continue the method's schedule at a round, after a resume without ``load_state_dict``.

@@ -6,12 +6,12 @@ import socket
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from gossip_hvd.anywhere.terminal.screen import report_transfer_once
 from gossip_hvd.buffer.pieces import PIECE
 from gossip_hvd.checkpoint.serializer import StateSerializer, in_common
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.agreement import Gatherer, gather_values
 from gossip_hvd.job.recovery import StateStream
+from gossip_hvd.job.transfers import report_transfer_once
 from gossip_hvd.topology.nodes import Cluster
 
 WHAT = "the state of the furthest machine"

@@ -12,7 +12,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.broadcasts import Broadcasts
@@ -25,9 +25,10 @@ from gossip_hvd.adapter.host_reduction import HostReduction
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.skipped_steps import SkippedSteps
 from gossip_hvd.advice import name_of
-from gossip_hvd.anywhere.terminal.status import status_of
 from gossip_hvd.auto.candidates import ALL_REDUCES, LOSSY, ruled_out_by_default
 from gossip_hvd.auto.messages import NO_METHOD
+from gossip_hvd.auto.sampling.sampler import StepSampler
+from gossip_hvd.auto.tuner import Tuner, tuner_of
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.mixing import Array
@@ -173,6 +174,11 @@ class Model:
         if self._skipped_steps is not None and self._skipped_steps.engaged:
             self._skipped_steps.reclaim()
         return self._built
+
+    @property
+    def tuner(self) -> Tuner:
+        """Times the engine's rounds, and chooses what the program has left open."""
+        return tuner_of(self.engine)
 
     @property
     def counters(self) -> tuple[int, int]:
@@ -378,7 +384,7 @@ class Model:
         self._weight.require_same_batch()
         forget_merges()  # The replicas may differ again, and no broadcast can be undone.
         self._broadcasts.replaced_by = None
-        if status := status_of(self.session):
+        if status := self.session.status:
             status.count_step(self.number)
         while self.at_next_reduction:
             self.at_next_reduction.pop(next(iter(self.at_next_reduction)))(self)
@@ -559,7 +565,7 @@ class Model:
         self.factory.permit.close()
         if self.options.limit and not self.method.needs.replicated:
             self.drain()
-            self.engine.tuner.end_gossip()
+            self.tuner.end_gossip()
 
     def meet_new_nodes(self) -> None:
         """Begin to train with nodes that have just joined; all ranks must call, at a commit."""
@@ -660,3 +666,8 @@ class Model:
     def _fail(self, error: BaseException) -> None:
         """Refuse all further operations because of this error."""
         self._error, self._record.broken = error, True
+
+
+def model_of(sampler: StepSampler) -> Model | None:
+    """Return the model whose steps a sampler counts; None once the program has dropped it."""
+    return cast("Model | None", sampler.model())

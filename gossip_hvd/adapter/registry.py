@@ -17,9 +17,9 @@ from typing import Protocol
 
 from gossip_hvd.adapter.checks import one_model
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.anywhere.terminal.status import report_status, status_of
 from gossip_hvd.engine.progress import stop_all
 from gossip_hvd.job.agreement import Gatherer, gather_values
+from gossip_hvd.job.backend import backend
 from gossip_hvd.job.context import Session
 from gossip_hvd.transport.world import SHUTDOWN
 
@@ -41,7 +41,7 @@ def register(adapter: Adapter) -> None:
     _running[adapter.model.number], current = adapter, adapter.model.session
     current.closers.setdefault("gossip", functools.partial(_close_all, current))
     current.run_pending = run_all_pending
-    report_status(adapter.model)
+    backend().model_built(adapter.model)
 
 
 def forget(number: int) -> None:
@@ -131,5 +131,5 @@ def _close_all(current: Session) -> None:
     stop_all()
     if current.own_job:
         current.error_at_the_end = one_model.compare_machines(current)
-    if status := status_of(current):
+    if status := current.status:
         status.end_job()

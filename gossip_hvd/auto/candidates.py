@@ -66,6 +66,11 @@ class ExchangeConfig(NamedTuple):
         return ALL_REDUCES[self.method].method if self.method else None
 
     @property
+    def is_gossip(self) -> bool:
+        """Whether the job's own method runs, which is gossip if the job chooses its method."""
+        return not self.method
+
+    @property
     def is_host(self) -> bool:
         """Whether the host library averages the gradients of all ranks."""
         return self.method in HOST_ALL_REDUCES

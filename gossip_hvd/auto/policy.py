@@ -8,6 +8,9 @@ library's own all-reduce. In each *review* the ranks agree on the times of their
 2. It ends a *trial*. The candidate on trial is kept only if it was measured to be faster.
 3. It begins a trial of the candidate that promises most, or else goes back to the one it has kept.
 
+The job's ``Phase`` goes from measuring through trials to settled, and back if times change. A
+*first look* after two steps may end a measurement or a trial early.
+
 A candidate's *cost* is the time of its step, multiplied by the steps that it needs for Horovod's
 loss. ``StepModel`` only says what is worth a trial, so its errors cost a few steps and no more.
 """
@@ -17,6 +20,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from typing import NamedTuple
 
 from gossip_hvd.auto.candidates import EXACT, FIVE_LEVELS, LOSSY, ExchangeConfig
@@ -59,6 +63,20 @@ MOST_ROUNDS = 100
 
 DRIFT = 3.0
 """A review costs nodes that have drifted apart about so many of a step's waits for many peers."""
+
+
+class Phase(Enum):
+    """What the steps until the next review are for.
+
+    Attributes:
+        MEASURING: they time the kept candidate, at the start or since times have changed.
+        TRIAL: they time another candidate, which may replace it.
+        SETTLED: no trial is under way or due; reviews only look for a change.
+    """
+
+    MEASURING = auto()
+    TRIAL = auto()
+    SETTLED = auto()
 
 
 class Review(NamedTuple):
@@ -116,9 +134,16 @@ class PolicyState:
         return cls(candidates, first, first, has_timed_start=first == candidates[0])
 
     @property
+    def phase(self) -> Phase:
+        """What the steps until the next review are for."""
+        if self.present != self.kept:
+            return Phase.TRIAL
+        return Phase.MEASURING if self.usual is None else Phase.SETTLED
+
+    @property
     def is_settled(self) -> bool:
         """Whether no trial is under way or due."""
-        return self.usual is not None
+        return self.phase is Phase.SETTLED
 
     def prefers(self, one: ExchangeConfig, other: ExchangeConfig) -> bool:
         """Whether the first comes earlier; a choice of an older release may be no candidate."""
@@ -132,7 +157,7 @@ def update(state: PolicyState, review: Review) -> PolicyState:
     estimates = Estimates(review.job, state.timings)
     if state.is_first_look and not _is_evidently_slow(state, estimates):
         return _after_first_look(before)
-    if state.is_first_look and _awaits_sample(review) and state.present == state.kept:
+    if state.is_first_look and _awaits_sample(review) and state.phase is not Phase.TRIAL:
         return replace(before, rounds_to_review=1)
     if _needs_more_steps(state, review, estimates):
         return replace(state, is_first_look=False, rounds_to_review=TRIAL)
@@ -155,8 +180,16 @@ def while_out_of_data(state: PolicyState) -> PolicyState:
     Such steps say nothing, and gossip would spread the weights of a node that has no data. So only
     a trial among all-reduces is broken off.
     """
-    present = state.kept if state.kept.method and state.present.method else state.present
+    present = state.present if state.kept.is_gossip or state.present.is_gossip else state.kept
     return replace(state, present=present, is_first_look=False, rounds_to_review=TRIAL)
+
+
+def following(
+    state: PolicyState, chosen: ExchangeConfig, usual: RecentSteps | None, rounds: int
+) -> PolicyState:
+    """Return the state of a model that takes an older model's choice, for so many rounds."""
+    first = PolicyState.start(state.candidates, chosen)
+    return replace(first, usual=usual, is_first_look=False, rounds_to_review=rounds)
 
 
 def postponed(state: PolicyState) -> PolicyState:
@@ -194,7 +227,7 @@ def _has_changed(usual: RecentSteps, now: RecentSteps, job: StepModel) -> bool:
 def _is_evidently_slow(state: PolicyState, estimates: Estimates) -> bool:
     """Whether further steps with the present candidate would only waste time."""
     present, kept = state.present, state.kept
-    if present == kept:
+    if state.phase is not Phase.TRIAL:
         steps = state.timings[present]
         is_urgent = steps.part * steps.waited > max(steps.compute, URGENT_SECONDS)
         return is_urgent and present == state.candidates[0]
@@ -218,7 +251,8 @@ def _needs_more_steps(state: PolicyState, review: Review, estimates: Estimates) 
     """Whether a trial's steps vary too much to tell its result, or the checks need more of them."""
     present, kept = state.present, state.kept
     steps = state.timings[present]
-    if present == kept or steps.timed >= LONGEST_TRIAL - 2 or not _is_allowed(present, review):
+    is_over = steps.timed >= LONGEST_TRIAL - 2 or not _is_allowed(present, review)
+    if state.phase is not Phase.TRIAL or is_over:
         return False
     has_verdict = review.evidence.is_shuffled or review.evidence.forbids_gossip
     if kept.is_host and not (present.is_host or has_verdict) and _wants_gossip(state, estimates):
@@ -234,14 +268,14 @@ def _needs_more_steps(state: PolicyState, review: Review, estimates: Estimates) 
 def _end_trial(state: PolicyState, review: Review, estimates: Estimates) -> PolicyState:
     """Keep the candidate on trial if it has won, and otherwise count what its trial has cost."""
     tried, kept = state.present, state.kept
-    if tried == kept:
+    if state.phase is not Phase.TRIAL:
         return state
     if _has_won(tried, state, estimates) and _may_keep(tried, review):
         return replace(state, kept=tried)
     rounds = state.warm_up + review.steps.timed
     step = estimates.step(kept)
     lost = rounds * max(LEAST_LOSS * step, estimates.step(tried) - step)
-    if bool(tried.method) != bool(kept.method):
+    if tried.is_gossip != kept.is_gossip:
         lost += MERGE_COPIES * estimates.model.transfer
     return replace(state, lost=state.lost + lost)
 
@@ -259,12 +293,12 @@ def _obey_evidence(state: PolicyState, review: Review, estimates: Estimates) -> 
     """If a finding rules out the kept candidate, keep the best of the others in its place."""
     if _is_allowed(state.kept, review):
         return state
-    allowed = [one for one in state.candidates if one.method and _is_allowed(one, review)]
+    allowed = [one for one in state.candidates if not one.is_gossip and _is_allowed(one, review)]
     return replace(state, kept=select({one: estimates.cost(one) for one in allowed}), usual=None)
 
 
 def _is_allowed(config: ExchangeConfig, review: Review) -> bool:
-    if review.job.chooses_method and not config.method:
+    if review.job.chooses_method and config.is_gossip:
         # Five levels fit once the batches' noise limits the loss, and so does gossip's error.
         is_too_early = review.job.is_default and FIVE_LEVELS in review.evidence.unproven
         return not (review.evidence.forbids_gossip or is_too_early)
@@ -273,8 +307,8 @@ def _is_allowed(config: ExchangeConfig, review: Review) -> bool:
 
 def _may_keep(config: ExchangeConfig, review: Review) -> bool:
     """Whether it is allowed, and does not gossip with data that may not be shuffled."""
-    lacks_verdict = review.job.chooses_method and not (config.method or review.evidence.is_shuffled)
-    return _is_allowed(config, review) and not lacks_verdict
+    needs_verdict = review.job.chooses_method and config.is_gossip
+    return _is_allowed(config, review) and (review.evidence.is_shuffled or not needs_verdict)
 
 
 # 3. The next trial -----------------------------------------------------------------------------
@@ -290,13 +324,15 @@ def _next_trial(state: PolicyState, review: Review, estimates: Estimates) -> Exc
         return allowed[0]
     promising = [one for one in allowed if _is_worth_a_trial(one, state, review, estimates)]
     if not promising:
-        has_tried_ours = any(one.method and not one.is_host for one in state.timings)
+        has_tried_ours = any(not (one.is_gossip or one.is_host) for one in state.timings)
         can_learn = not (review.evidence.is_shuffled or has_tried_ours) and is_affordable
         is_due = can_learn and _is_gossip_near(state, review, estimates)
         return _for_verdict(state, allowed) if is_due else None
     # A trial of gossip costs a merge, so it comes after those of the all-reduces. But none of these
     # escapes late machines.
-    cheap = [one for one in promising if one.method and _promises_gain(one, state, estimates)]
+    cheap = [
+        one for one in promising if not one.is_gossip and _promises_gain(one, state, estimates)
+    ]
     first = promising if review.job.late else cheap or promising
     wanted = select({one: estimates.cost(one) for one in first})
     if _may_keep(wanted, review):
@@ -318,7 +354,7 @@ def _is_gossip_near(state: PolicyState, review: Review, estimates: Estimates) ->
     """Whether late machines may soon call for gossip; a few steps show rare stalls only roughly."""
     if review.job.late is None:
         return False
-    gossips = (one for one in state.candidates if not one.method and _is_allowed(one, review))
+    gossips = (one for one in state.candidates if one.is_gossip and _is_allowed(one, review))
     return any(estimates.cost(one) < EVIDENT * estimates.cost(state.kept) for one in gossips)
 
 
@@ -335,7 +371,7 @@ def _is_worth_a_trial(
         return _promises_gain(config, state, estimates)
     if not _is_within_budget(state, review, estimates):
         return False
-    is_hopeless = bool(config.method) and _escapes_late_machines(kept, review)
+    is_hopeless = not config.is_gossip and _escapes_late_machines(kept, review)
     if is_new and state.prefers(config, kept) and not is_hopeless:
         # The host library reports no times of its own, so its prediction is the least certain.
         doubt = EVIDENT if config.is_host else 1.0
@@ -345,7 +381,7 @@ def _is_worth_a_trial(
 
 def _escapes_late_machines(config: ExchangeConfig, review: Review) -> bool:
     """Whether it saves a wait that every all-reduce has, so that no trial of one can surprise."""
-    return review.job.late is not None and not config.method
+    return review.job.late is not None and config.is_gossip
 
 
 def _promises_gain(config: ExchangeConfig, state: PolicyState, estimates: Estimates) -> bool:
@@ -357,13 +393,13 @@ def _promises_gain(config: ExchangeConfig, state: PolicyState, estimates: Estima
     if config in state.timings and not _has_won(config, state, estimates):
         return False
     cost, steps = estimates.cost(config), state.timings[state.kept]
-    queued = 0.0 if config.method or estimates.model.late else steps.queued
+    queued = steps.queued if config.is_gossip and not estimates.model.late else 0.0
     noise = max(BRIEF, steps.error, queued)
     return estimates.cost(state.kept) > max(TOLERANCE * cost, cost + noise)
 
 
 def _wants_gossip(state: PolicyState, estimates: Estimates) -> bool:
-    gossips = [one for one in state.candidates if not one.method and estimates.model.allows(one)]
+    gossips = [one for one in state.candidates if one.is_gossip and estimates.model.allows(one)]
     return any(_promises_gain(one, state, estimates) for one in gossips)
 
 
@@ -386,7 +422,7 @@ def _change_to(state: PolicyState, config: ExchangeConfig, review: Review) -> Po
     """Begin a trial, or go on with one."""
     if config == state.present:
         return replace(state, is_first_look=False, rounds_to_review=TRIAL)
-    merges = bool(config.method) and not state.present.method
+    merges = state.present.is_gossip and not config.is_gossip
     warm_up = 2 if merges or config.is_delayed else 1
     has_first_look = review.job.late is None  # Two steps say nothing among late machines.
     rounds = config.is_delayed + warm_up + FIRST_LOOK if has_first_look else TRIAL
@@ -397,7 +433,7 @@ def _change_to(state: PolicyState, config: ExchangeConfig, review: Review) -> Po
 def _settle(state: PolicyState, review: Review, estimates: Estimates) -> PolicyState:
     """Go on with the kept candidate; the intervals between reviews grow to a limit."""
     kept, job = state.kept, review.job
-    if state.is_first_look and state.present == kept:  # Two steps are too few to settle on.
+    if state.is_first_look and state.phase is not Phase.TRIAL:  # Two steps are too few for that.
         return _after_first_look(state)
     step, review_seconds = estimates.step(kept), 8 * job.latency
     if job.late and (kept.has_one_peer or kept.is_delayed):
@@ -405,12 +441,12 @@ def _settle(state: PolicyState, review: Review, estimates: Estimates) -> PolicyS
     rounds = min(rounds_between_probes(step, review_seconds), MOST_ROUNDS)
     growth = 4 if job.late else 2
     rounds = min(rounds, growth * (state.rounds_to_review if state.is_settled else TRIAL))
-    if kept.method and _is_gossip_near(state, review, estimates):
+    if not kept.is_gossip and _is_gossip_near(state, review, estimates):
         rounds = min(rounds, max(TRIAL, review.number // 4))
     return replace(
         _change_to(state, kept, review),
         usual=state.usual or state.timings[kept],
         is_first_look=False,
         rounds_to_review=rounds,
-        wants_gossip=bool(kept.method) and _wants_gossip(state, estimates),
+        wants_gossip=not kept.is_gossip and _wants_gossip(state, estimates),
     )

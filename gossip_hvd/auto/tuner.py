@@ -17,10 +17,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator, Hashable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from copy import copy
 from dataclasses import replace
 from itertools import compress
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from gossip_hvd.auto import policy, saved_choice
 from gossip_hvd.auto.announcer import Announcer
@@ -53,11 +55,12 @@ from gossip_hvd.auto.votes import (
     PURPOSE,
     BackgroundVote,
     LatenessVote,
-    SharedFlag,
     no_messages,
     vote,
 )
-from gossip_hvd.buffer.device import DeviceStep
+from gossip_hvd.buffer.device import DeviceStep, Stopwatch
+from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.fixed_options import FixedOptions
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.errors import CheckpointError
@@ -136,7 +139,7 @@ class _Ballot(NamedTuple):
     leader_choice: int
 
 
-class Tuner:
+class Tuner(FixedOptions):
     """Times the steps of one model on one rank; with ``auto`` it also changes how they exchange.
 
     Args:
@@ -153,13 +156,12 @@ class Tuner:
         savings: of its choices so far.
         state: the policy's, from ``restart`` on, and only with ``auto``.
         overlaps_only_if_auto: whether this optimizer would block under ``timing="backward"``.
-        is_out_of_data: whether this rank only follows the steps of others, as in ``join``.
-        script_reads_gradients: for ``FiniteVote``; each ``BackgroundVote`` spreads it.
     """
 
     rounds: RoundRunner
     state: PolicyState
-    overlaps_only_if_auto = is_out_of_data = False
+    savings: Savings
+    overlaps_only_if_auto = False
 
     def __init__(
         self,
@@ -171,13 +173,14 @@ class Tuner:
         timer: RoundTimer | None = None,
         evidence: EvidenceRecord | None = None,
     ) -> None:
+        super().__init__()
         if auto and auto.method.needs.replicated:  # It has bits of its own.
             wire_dtype = None if auto.asked.wire_dtype == AUTO else auto.asked.wire_dtype
             auto = auto._replace(asked=auto.asked._replace(wire_dtype=wire_dtype))
         self._auto, self._ratio, self.optimizer = auto, ratio, optimizer
         self._job, self.timer = job or JobTuners(), timer or RoundTimer()
         self._job.add(self)
-        self.steps, self.script_reads_gradients = OptimizerSteps(), SharedFlag()
+        self.steps = OptimizerSteps()
         self.evidence = evidence or EvidenceRecord(Evidence())
         self._reviewed = self.evidence.known  # all ranks', at the last decision
         self._gossips = self._has_chosen = False
@@ -289,7 +292,7 @@ class Tuner:
             return
         configs = candidates(auto.asked, auto.method, len(rounds.ctx.nodes), self._host)
         if chosen is None and self._gossips:
-            chosen = next(one for one in configs if not one.method)
+            chosen = next(one for one in configs if one.is_gossip)
         self.state = replace(PolicyState.start(configs, chosen), lost=self._lost)
         self._has_chosen, self._rounds_to_review = chosen is not None, self.state.rounds_to_review
         self._window, self._lateness_vote = StepWindow(), LatenessVote(auto.method)
@@ -317,6 +320,13 @@ class Tuner:
         """Go on with the first all-reduce; all ranks must call, with nothing in flight."""
         self.restart(self.rounds, self.state.candidates[0])
 
+    def copy_for(self, plain: Mapping[str, Any], rounds: RoundRunner) -> Tuner:  # noqa: D102
+        other = copy(self)
+        other.evidence = copy(self.evidence)
+        other.take_over(self.stored_in(plain))
+        other.restart(rounds, self.saved_in(plain))
+        return other
+
     def stored_in(self, plain: Mapping[str, Any]) -> list[Any]:
         """Return the result of ``stored`` in a saved state.
 
@@ -342,6 +352,18 @@ class Tuner:
 
     # A round -----------------------------------------------------------------------------------
 
+    def working(self) -> AbstractContextManager[None]:  # noqa: D102
+        return self.timer.working()
+
+    def backward_begins(self, stopwatch: Stopwatch | None) -> None:  # noqa: D102
+        self.timer.backward_begins(stopwatch)
+
+    def program_resumes(self) -> None:  # noqa: D102
+        self.timer.program_resumes()
+
+    def count_step(self, reductions: int) -> None:  # noqa: D102
+        self.steps.note(reductions)
+
     @property
     def may_skip_round(self) -> bool:
         """Whether the next round needs no times; the last ones before a review always do."""
@@ -355,11 +377,13 @@ class Tuner:
             return False
         return usual.step < SHORT_STEP and not is_notable(usual.step - usual.compute, usual.compute)
 
-    def skip_round(self) -> None:
-        """Count a round of which ``may_skip_round`` was true, in place of ``run_round``."""
+    def skip_round(self) -> bool:  # noqa: D102
+        if not self.may_skip_round:
+            return False
         self._rounds_to_review -= 1
         self.timer.skip_round(is_last=self._rounds_to_review == TRIAL)
         self._job.note_round(self, 0.0, CpuTimes())
+        return True
 
     def run_round(self, round_: Steps) -> Steps:
         """Run the round that is due, time it, and review the options if that is due too."""
@@ -378,7 +402,7 @@ class Tuner:
         has_times = is_timed and on_device is None
         is_sampled = has_times and timer.keep_sample(number)
         if reviews:
-            counts = self._count_step(is_timed=has_times, is_sampled=is_sampled)
+            counts = self._count_round(is_timed=has_times, is_sampled=is_sampled)
             if counts and is_timed and on_device is not None:
                 self._device_steps.append((number, on_device))
             for subject in self._after_round(number):
@@ -387,7 +411,7 @@ class Tuner:
         seconds, cpu = timer.program_resumes()
         self._job.note_round(self, seconds, cpu)
 
-    def _count_step(self, *, is_timed: bool, is_sampled: bool) -> bool:
+    def _count_round(self, *, is_timed: bool, is_sampled: bool) -> bool:
         """Return whether the times of this step count for the review."""
         rounds, step = self.rounds, self.timer.times[-1]
         if rounds.ctx.values.device:  # The host's work may be hidden behind the GPU's.
@@ -536,21 +560,18 @@ class Tuner:
             state.candidates[agreed.leader_choice - 1] if agreed.leader_choice else state.present
         )
         is_unfit = chosen.method in evidence.ruled_out | evidence.unproven
-        if is_unfit or (evidence.forbids_gossip and not chosen.method):
+        if is_unfit or (evidence.forbids_gossip and chosen.is_gossip):
             chosen = state.present
-        following = PolicyState.start(state.candidates, chosen)
         self._has_chosen = True
         usual = agreed.steps if agreed.steps.timed else None
-        return replace(
-            following, usual=usual, is_first_look=False, rounds_to_review=agreed.leader_rounds
-        )
+        return policy.following(state, chosen, usual, agreed.leader_rounds)
 
     def _enter(self, state: PolicyState) -> Steps:
         """Run the next rounds as a job would that was given the options of this state."""
         rounds, config = self.rounds, state.present
         if config != self.state.present:
             yield from rounds.apply_all()
-            if bool(config.method) != bool(self.state.present.method):
+            if config.is_gossip != self.state.present.is_gossip:
                 yield from rounds.membership.transaction(no_messages())
             self._reconfigure(config)
             self._window.begin(state.warm_up)
@@ -558,9 +579,16 @@ class Tuner:
         self.state, self._rounds_to_review, self._lost = state, state.rounds_to_review, state.lost
 
     def _reconfigure(self, config: ExchangeConfig) -> None:
-        self.rounds.reconfigure(config)
-        self._gossips = self._chooses_method and not config.method
+        self.rounds.reconfigure(
+            config.all_reduce, config.timing, config.wire_dtype, one_peer=config.has_one_peer
+        )
+        self._gossips = self._chooses_method and config.is_gossip
         self._since = self.rounds.number
+
+
+def tuner_of(engine: Engine) -> Tuner:
+    """Return the tuner of a model's engine, which always has one."""
+    return cast(Tuner, engine.tuner)
 
 
 def _evidence_in(agreed: _Ballot) -> Evidence:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Generator, Iterator, Sequence
-from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
@@ -69,14 +68,6 @@ def _filled(like: Any, numbers: Iterator[float]) -> Any:
 def no_messages() -> Generator[Subject, None, None]:
     """Send nothing: this is the content of a transaction that only makes ranks act together."""
     yield from ()
-
-
-@dataclass
-class SharedFlag:
-    """Whether something holds on this rank, and whether all ranks know that it does on some."""
-
-    here: bool = False
-    anywhere: bool = False
 
 
 class BackgroundVote:

@@ -24,14 +24,13 @@ from typing import Any, cast
 
 import numpy as np
 
-from gossip_hvd.auto.candidates import ExchangeConfig
-from gossip_hvd.auto.tuner import Tuner
 from gossip_hvd.buffer.device import Device
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.factor_exchange import FactorExchange
 from gossip_hvd.engine.finite_vote import FiniteVote
+from gossip_hvd.engine.fixed_options import FixedOptions
 from gossip_hvd.engine.flights.backward import DeviceSource, Source
 from gossip_hvd.engine.loop_checks import LoopChecks
 from gossip_hvd.engine.membership import FixedNodes
@@ -65,7 +64,7 @@ class Engine:
         staleness: how many steps a delayed exchange may be late before a step waits for it. If the
             method is ``linear``, the next round is sent meanwhile; otherwise it stays pending.
         progress: polls exchanges while the program computes; by default the caller does.
-        tuner: times the rounds, and may change their options; by default it only times them.
+        tuner: may time the rounds, and change their options; by default nothing does.
         membership: says which nodes take part; by default they never change.
         checks: whether to warn of loops that defeat the method.
         corrected_model: the model's number in the job, with ``lr_correction``; otherwise None.
@@ -88,7 +87,7 @@ class Engine:
         timing: str = BLOCKING,
         staleness: int = 0,
         progress: Progress | None = None,
-        tuner: Tuner | None = None,
+        tuner: FixedOptions | None = None,
         membership: FixedNodes | None = None,
         checks: bool = True,
         corrected_model: int | None = None,
@@ -100,7 +99,7 @@ class Engine:
         if corrected_model is not None:
             self.lr_correction = FactorExchange(self.rounds, corrected_model)
         self.samples_of: Callable[[int], float] | None = None
-        self.tuner = tuner or Tuner()
+        self.tuner = tuner or FixedOptions()
         self.replicas = EqualReplicas(self.rounds)
         self.finite_vote = FiniteVote(self.rounds, self.tuner.script_reads_gradients)
         self._checks = LoopChecks(self.rounds, enabled=checks)
@@ -121,7 +120,7 @@ class Engine:
 
     def ready(self, fields: Iterable[int], source: Source) -> None:
         """Send the chunks of these fields if the timing allows; their gradients are final."""
-        with self.tuner.timer.working():
+        with self.tuner.working():
             if not (self.rounds.early or self._backward_blocks):
                 self._begin_backward(source)
             if not self.pending:
@@ -129,7 +128,7 @@ class Engine:
 
     def _begin_backward(self, source: Source) -> None:
         stopwatch = cast(DeviceSource, source).stopwatch() if self.ctx.values.device else None
-        self.tuner.timer.backward_begins(stopwatch)
+        self.tuner.backward_begins(stopwatch)
         idle = not (self.pending or self.defers or self.alone) and self.scheduler.synchronized
         if self.backward and idle and self.membership.may_start(self.number):
             self.rounds.start_early(self._method_context(), source)
@@ -138,7 +137,7 @@ class Engine:
     def end_of_backward(self) -> None:
         """Read the last gradients that are ready; call it when backward has ended."""
         self._backward_blocks = False
-        with self.tuner.timer.working():
+        with self.tuner.working():
             self.rounds.end_of_backward()
 
     def reduced(self, *, by_host: bool = True) -> Steps | None:
@@ -171,17 +170,16 @@ class Engine:
         rounds, scheduler = self.rounds, self.scheduler
         number = scheduler.next_round
         is_busy = scheduler.pending or not scheduler.begun or self.replicas.may_vote_in(number)
-        if is_busy or self.defers or not self.tuner.may_skip_round:
+        if is_busy or self.defers or not self.tuner.skip_round():
             return False
         rounds.scheduler = scheduler.continued_at(number + 1, begun=True)
         rounds.sequence += 1
-        self.tuner.skip_round()
         return True
 
     def count_step(self) -> None:
         """Count a step of the optimizer; ``before_step`` does that too."""
         self.replicas.count_step()
-        self.tuner.steps.note(self.reductions)
+        self.tuner.count_step(self.reductions)
 
     def before_step(self, *, closure: bool = False) -> None:
         """Let the method prepare the weights; call it just before the optimizer steps.
@@ -280,7 +278,7 @@ class Engine:
             return
         if plan := self.rounds.drift_correction.second_moment_round(done, self.wire_dtype):
             yield from self.rounds.share_second_moment(plan)
-            self.tuner.timer.program_resumes()
+            self.tuner.program_resumes()
 
     def _restartable(self, operation: Callable[[], Steps]) -> Steps:
         """Run an operation that asks the scheduler what is due; again, if the nodes change."""
@@ -468,7 +466,7 @@ class Engine:
         if before.state.segments == self.state.segments:
             self.state = before.state
 
-    def take_over_tuning(self, stored: Sequence[Any], chosen: ExchangeConfig | None = None) -> None:
+    def take_over_tuning(self, stored: Sequence[Any], chosen: Any = None) -> None:
         """Go on from another job's ``Tuner.stored`` and its choice; nothing may be in flight."""
         self.tuner.take_over(stored)
         self.tuner.restart(self.rounds, chosen)
@@ -476,9 +474,8 @@ class Engine:
     def with_choice_in(self, plain: Mapping[str, Any]) -> Engine:
         """Return a copy whose tuner has a saved state's choice; it is for inspection only."""
         other = copy(self)
-        other.rounds, other.tuner = copy(self.rounds), copy(self.tuner)
-        other.tuner.evidence = copy(self.tuner.evidence)
-        other.take_over_tuning(self.tuner.stored_in(plain), self.tuner.saved_in(plain))
+        other.rounds = copy(self.rounds)
+        other.tuner = self.tuner.copy_for(plain, other.rounds)
         other._changes = WeightChanges(other.rounds, self._checks)
         return other
 

@@ -11,10 +11,10 @@ learn that from the tuner's ``BackgroundVote``, for which nobody waits.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import numpy as np
 
-from gossip_hvd.auto.votes import SharedFlag
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
@@ -31,6 +31,14 @@ MOST_DIRECT = 16
 
 CHUNK = 7
 """In the tag; no other vote has it, so this one can run beside any flight."""
+
+
+@dataclass
+class SharedFlag:
+    """Whether something holds on this rank, and whether all ranks know that it does on some."""
+
+    here: bool = False
+    anywhere: bool = False
 
 
 class FiniteVote:

@@ -22,7 +22,6 @@ from typing import cast
 
 import numpy as np
 
-from gossip_hvd.auto.candidates import ExchangeConfig
 from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.arithmetic.chunks import Buffers, SentSnapshot
@@ -142,15 +141,20 @@ class RoundRunner:
             interleaved=interleaves(self.method),
         )
 
-    def reconfigure(self, config: ExchangeConfig) -> None:
-        """Go on as a job with these options would; all ranks must call, with nothing in flight."""
-        delays = config.is_delayed and plain_name(self._given_timing) != DELAYED
+    def reconfigure(
+        self, all_reduce: Method | None, timing: str, wire_dtype: str | None, *, one_peer: bool
+    ) -> None:
+        """Go on as a job with these options would; all ranks must call, with nothing in flight.
+
+        Without an ``all_reduce`` the given method runs.
+        """
+        delays = timing == DELAYED and plain_name(self._given_timing) != DELAYED
         method = self._given_method.delayed() if delays else self._given_method
-        self.retime(config.all_reduce or method, config.timing, config.wire_dtype)
-        self.one_peer = config.has_one_peer
+        self.retime(all_reduce or method, timing, wire_dtype)
+        self.one_peer = one_peer
         self._bucket = self.ctx.bucket or self._bucket  # Only undelayed gossip has buckets.
-        self.ctx = self.ctx.recut(bucket=0 if delays or config.method else self._bucket)
-        if config.method:
+        self.ctx = self.ctx.recut(bucket=0 if delays or all_reduce else self._bucket)
+        if all_reduce:
             self.ctx = self._cut_for_all_reduce(self.ctx)
 
     def retime(self, method: Method, timing: str, wire_dtype: str | None) -> None:

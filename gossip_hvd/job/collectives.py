@@ -29,7 +29,7 @@ class Collectives:
         require_agreement(self._world, "init", facts)
 
     def exchange_objects(self, what: str, collective: Callable[[], list[bytes]]) -> list[bytes]:
-        """Return the result of a collective of the script; see ``anywhere/elastic/returning.py``."""
+        """Return the result of a collective of the script; see ``elastic/returning.py``."""
         return collective()
 
     def warn_if_local(self, what: str) -> None:

@@ -56,6 +56,16 @@ class Horovod(Protocol):
         """Size of Horovod's world."""
 
 
+class Status(Protocol):
+    """Follows a job's training for the user."""
+
+    def count_step(self, model: int) -> None:
+        """Note that the gradients of a step of the model with this number are complete."""
+
+    def end_job(self) -> None:
+        """Note that the job has ended, and its machines' models have been compared."""
+
+
 class HostRanks(NamedTuple):
     """All ranks of the job as the host library knows them: Horovod, or ``torch.distributed``.
 
@@ -102,6 +112,9 @@ class Session:
         emulated: the slow link that the models' rounds take, if the user asks for one.
         own_job: if machines meet by address, what this node's launcher has started: MPI's module
             or the sockets that replace it, and the communicator of these ranks.
+        disconnect: closes those sockets, as the last part of ``shutdown``.
+        has_horovod: False if ``torch.distributed`` replaces it.
+        status: what ``run`` shows of the job; None outside ``run``, and before the first model.
         error_at_the_end: what ``shutdown`` raises after it has ended the job.
         services: the state that features keep for this job, by its class; see ``service``.
         run_pending: runs the due rounds of all models; a rank calls it before it waits for all.
@@ -136,6 +149,9 @@ class Session:
     shard_set: Any = None
     emulated: EmulatedLink | None = None
     own_job: tuple[Any, Any] | None = None
+    disconnect: Callable[[], None] = field(default=lambda: None)
+    has_horovod: bool = True
+    status: Status | None = None
     error_at_the_end: Exception | None = None
     services: dict[type, Any] = field(default_factory=dict)
     run_pending: Callable[[], None] = field(default=lambda: None)

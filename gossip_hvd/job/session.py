@@ -12,30 +12,18 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from gossip_hvd import __version__, messages
+from gossip_hvd import messages
 from gossip_hvd.advice import name_of
-from gossip_hvd.anywhere.rendezvous.met import meet_others
-from gossip_hvd.anywhere.sockets.communicator import Network
-from gossip_hvd.anywhere.supervisor.run_seed import separate_noise_at_start
-from gossip_hvd.collectives.operations import Operations
 from gossip_hvd.errors import ConfigError, ModelsDifferError, unknown
 from gossip_hvd.failures.children import in_child, off_in_children, refuse_in_child
 from gossip_hvd.failures.exits import RAISED, end_on_errors, end_with
-from gossip_hvd.failures.sigterm import Terminator
-from gossip_hvd.failures.watch import Watch
-from gossip_hvd.job.agreement import require_agreement
-from gossip_hvd.job.collectives import Collectives
+from gossip_hvd.job.backend import backend
 from gossip_hvd.job.context import Horovod, Session
 from gossip_hvd.job.environment import refuse_other_launchers, start_mpi, warn_if_bound
-from gossip_hvd.job.first_lines import emulating, one_node
-from gossip_hvd.job.guard import end_if_uncaught, guarded
+from gossip_hvd.job.guard import end_if_uncaught
 from gossip_hvd.job.horovod import start_horovod
 from gossip_hvd.job.package_versions import imported_versions
-from gossip_hvd.job.recovery import Recovery
-from gossip_hvd.job.replica_state import ReplicaState
-from gossip_hvd.job.roster import Roster
-from gossip_hvd.job.scope import choose_scope, require_possible_scope
-from gossip_hvd.job.sites import ONE_SITE, described, find_nodes
+from gossip_hvd.job.scope import require_possible_scope
 from gossip_hvd.job.workers import hand_down, inherited, refuse_in_worker
 from gossip_hvd.minimum_versions import require_supported
 from gossip_hvd.observe.observation import Wanted
@@ -45,14 +33,10 @@ from gossip_hvd.settings import (
     on_node_loss_setting,
     refuse_unknown,
     setting,
-    shared_settings,
-    stall_limits,
 )
-from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.topology.sites import AUTO, Sites, read
+from gossip_hvd.topology.sites import Sites, read
 from gossip_hvd.transport import FAR
 from gossip_hvd.transport.backlog import tcp_sockets
-from gossip_hvd.transport.emulated import EmulatedLink
 from gossip_hvd.transport.mpi.implementations import launcher_rank
 from gossip_hvd.transport.rdma import RdmaMonitor, active_devices, near_connections
 from gossip_hvd.transport.world import World
@@ -69,9 +53,6 @@ NUMBERS: dict[str, Callable[[Session], int]] = {
     "node_size": lambda session: len(session.node_ranks),
 }
 """A rank's place in the job."""
-
-MakeSession = Callable[[Any, Any, Watch, dict[str, Any]], Session]
-"""Makes a session from MPI's module, a communicator, the watchdog and the arguments of ``init``."""
 
 _session: Session | None = None
 
@@ -133,7 +114,6 @@ def init(
     packages: Sequence[str] = (),
     facts: Mapping[str, object] | None = None,
     network: Callable[[], Any] | None = None,
-    fault_tolerant: MakeSession | None = None,
 ) -> None:
     """Start MPI, find the nodes, and start a framework's Horovod; each adapter's ``init`` calls it.
 
@@ -153,8 +133,6 @@ def init(
         facts: settings of these packages that must be equal too, by their names in errors.
         network: connects the ranks of a job without MPI, and returns what replaces MPI's module.
             Then ``hvd`` replaces Horovod, and finds the ranks of the node by itself.
-        fault_tolerant: makes the session if ``on_node_loss`` is ``"continue"``; see
-            ``adapter/start.py``.
 
     Raises:
         ConfigError: if a setting cannot work, or differs between ranks.
@@ -185,9 +163,9 @@ def init(
                 "`import gossip_hvd.… as hvd` and call only its init()."
             )
         not_of_the_job = tcp_sockets()
-        _session = _start(arguments, network, fault_tolerant)
+        _session = _start(arguments, network)
         _route_messages(_session)
-        separate_noise_at_start(_session.roster.data_shard[0])
+        backend().job_started(_session)
         _watch_for_unused_rdma(_session, tcp_sockets() - not_of_the_job)
         hand_down(lambda: {name: number(name) for name in NUMBERS} if _session else {})
         if (folder := setting("OBSERVE")) is not None:
@@ -205,7 +183,7 @@ def init(
         _session.compared.update(new)
     if framework not in _session.frameworks:
         if network:
-            _session.frameworks[framework] = hvd
+            _session.frameworks[framework], _session.has_horovod = hvd, False
         else:
             start_horovod(_session, framework, hvd, process_sets)
         shut_down_first_at_exit()
@@ -302,8 +280,7 @@ def shutdown() -> None:
     if session.machine_comm is not None:
         session.machine_comm.Free()
     session.world.free()
-    if session.own_job and isinstance(session.own_job[0], Network):
-        session.own_job[0].close()
+    session.disconnect()
     messages.leave_job()
     if session.error_at_the_end is not None:
         raise session.error_at_the_end
@@ -338,9 +315,7 @@ def _stop_nothing_at_exit() -> None:
             atexit.unregister(basics.shutdown)
 
 
-def _start(
-    arguments: dict[str, Any], network: Callable[[], Any] | None, fault_tolerant: MakeSession | None
-) -> Session:
+def _start(arguments: dict[str, Any], network: Callable[[], Any] | None) -> Session:
     refuse_unknown()
     if level := setting("LOG"):
         messages.set_level(level)
@@ -360,23 +335,7 @@ def _start(
         comm = MPI.COMM_WORLD.Create_group(MPI.COMM_WORLD.Get_group().Incl(comm))
     refuse_other_launchers(MPI.COMM_WORLD.Get_size())
     warn_if_bound()
-    own_job = (MPI, comm) if setting("MEET") else None
-    continues, met = arguments["on_node_loss"] == "continue", None
-    if own_job and not continues:
-        MPI, met = meet_others(MPI, comm)
-        comm = MPI.COMM_WORLD
-    watch = guarded(MPI, comm, is_node=continues)
-    try:
-        if continues:
-            assert fault_tolerant is not None
-            session = fault_tolerant(MPI, comm, watch, arguments)
-        else:
-            session = _connected(MPI, comm, watch, arguments, met)
-        session.own_job = own_job
-        return session
-    except ConfigError:
-        watch.close()  # The program may catch the error, go on without us, and end MPI.
-        raise
+    return backend(arguments["on_node_loss"]).connect(MPI, comm, arguments)
 
 
 def _route_messages(session: Session) -> None:
@@ -401,66 +360,3 @@ def _watch_for_unused_rdma(session: Session, sockets: set[int]) -> None:
     )
     session.watch.add_listener(monitor)
     session.closers["rdma"] = monitor.close  # The watch holds only a weak reference.
-
-
-def _connected(
-    MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any], met: Cluster | None
-) -> Session:
-    """Connect all ranks, compare their settings, and make the session; ``met`` are known nodes."""
-    world = getattr(MPI, "World", World)(MPI, comm)
-    watch.activity.calls.add(world.calls)
-    post = world.post()
-    terminator = Terminator(world.rank, world.size, watch.mailbox)
-    watch.add_listener(terminator)
-    watch.connect(post)
-    scope, node_size = arguments["horovod_scope"], arguments["node_size"]
-    require_agreement(
-        world,
-        "init",
-        {
-            "the version of gossip_hvd": __version__,
-            "the version of MPI": MPI.Get_library_version(),
-            "horovod_scope": scope,
-            "node_size": node_size,
-            "sites": arguments["sites"],
-            "the limits of waits": stall_limits(),
-            **shared_settings(),
-        },
-    )
-    if (link := setting("EMULATE_LINK")) and node_size is None and len({*world.hosts}) == 1:
-        node_size = 1
-    cluster = met or find_nodes(world, node_size, arguments["sites"])
-    world.divide(cluster)
-    node_comm = world.split(cluster.node_of(world.rank))
-    if len(cluster.nodes) == 1 and world.rank == 0:
-        messages.warn("one node", ONE_SITE if cluster.machines else one_node(world.size))
-    watch.activity.node = cluster.node_of(world.rank)
-    operations = Operations(world, watch)
-    replicas = ReplicaState(len(cluster.nodes))
-    was_declared = not met and arguments["sites"] != AUTO  # Sites that were found have been told.
-    if cluster.machines and was_declared and world.rank == 0:
-        messages.inform("sites", f"{described(cluster)}.")
-    session = Session(
-        world,
-        watch,
-        cluster,
-        choose_scope(scope, cluster, world.round_trip, is_one_mpi_job=type(world) is World),
-        node_comm,
-        arguments,
-        operations,
-        post,
-        replicas,
-        terminator,
-        Roster(world, cluster),
-        Collectives(world, cluster),
-        Recovery(world, cluster, detects_sites=arguments["sites"] == AUTO),
-    )
-    world.monitor_packet_loss(watch)
-    if link and not met:  # Machines that meet have slowed their sockets down.
-        bits, round_trip = link
-        session.emulated = EmulatedLink(bits, round_trip, session.node_ranks)
-        if not world.rank:
-            messages.warn("emulated link", emulating(bits, round_trip, everything=False))
-    if cluster.machines:
-        session.machine_comm = world.split(cluster.flat.node_of(world.rank))
-    return session

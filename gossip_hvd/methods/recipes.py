@@ -1,6 +1,6 @@
 """Recipes: a method and a wire that were measured together, under one name.
 
-``"auto"`` keeps the method, and leaves timing and wire to the job (``tuning/``).
+``"auto"`` keeps the method, and leaves timing and wire to the job (``auto/``).
 
 ``"accurate"`` is for those who want all-reduce's result: all nodes step with one gradient, which
 travels in a few bits. It is not gossip, and every step waits for all nodes: for the whole mean, or

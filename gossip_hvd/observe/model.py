@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple, cast
 
-from gossip_hvd.auto.savings import Savings
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.methods.plan import BACKWARD
@@ -51,8 +50,8 @@ class ObservedModel:
         self._ctx: RankContext | None = None
         self._samples: WeightSamples | None = None
         self._taken = self.number = 0
-        self._savings = Savings()
-        self._choice = self._savings.choice
+        self._savings: Any = None  # the tuner's
+        self._choice: object = None
         self.facts: dict[str, Any] = {}
         self.others = OtherModels()
 
@@ -64,7 +63,7 @@ class ObservedModel:
         timing = BACKWARD if engine.backward else engine.timing
         self.facts |= {"timing": timing, "wire_dtype": engine.ctx.wire_dtype}
         self._savings = engine.tuner.savings
-        if self._savings.choice is not self._choice:
+        if self._savings and self._savings.choice is not self._choice:
             self._choice = self._savings.choice
             self._note_choice()
         self.number = engine.number
@@ -86,7 +85,7 @@ class ObservedModel:
         return News(steps, rounds, estimates)
 
     def _note_choice(self) -> None:
-        if choice := self._savings.choice:
+        if self._savings and (choice := self._savings.choice):
             self.facts |= {"exchange": choice.exchange, "savings": self._savings.sentences()}
 
     def _meet(self, engine: Engine) -> None:

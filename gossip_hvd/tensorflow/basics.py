@@ -11,7 +11,6 @@ import horovod.tensorflow as horovod
 import keras
 import tensorflow as tf
 
-from gossip_hvd.adapter.start import start_session
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import ranks, session
 from gossip_hvd.tensorflow.operations.dispatch import as_tensor
@@ -60,7 +59,7 @@ def init(
         True
     """
     provide_threads_for_overlap()
-    start_session(
+    session.init(
         "tensorflow",
         horovod,
         comm,

@@ -21,11 +21,11 @@ from gossip_hvd.adapter.replaced_weights import note_replaced
 from gossip_hvd.adapter.variables import comparison
 from gossip_hvd.adapter.variables.front import VariablesGossip, front_of
 from gossip_hvd.adapter.variables.training import backend_variable, trainings
-from gossip_hvd.anywhere.terminal.screen import report_transfer_once
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest_of_array, find_differing, gather_values
 from gossip_hvd.job.means import mean_over
+from gossip_hvd.job.transfers import report_transfer_once
 from gossip_hvd.tensorflow.buffers import buffers_among
 
 

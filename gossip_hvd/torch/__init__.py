@@ -3,9 +3,8 @@
 Its names are looked up when they are first used, so that ``gossip_hvd.torch.ddp`` runs where
 Horovod is not installed.
 
-The files beside this one are the public modules. Their code is in a folder for each way in:
-``horovod_api/`` for scripts with Horovod, ``ddp/`` for scripts with DDP, and ``trainers/`` for
-Hugging Face, Lightning and Accelerate. All three build on ``core/``.
+The files beside this one are the public modules. Horovod's interface is in ``horovod_api/``, and
+the code for DDP and the trainers in the package's ``anywhere/``. Both build on ``core/``.
 """
 
 from __future__ import annotations

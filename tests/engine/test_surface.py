@@ -44,6 +44,12 @@ SURFACE = {
 EXCEPTIONS = {"observe/": {"ctx", "scheduler"}}
 """Observers read everything, and change nothing."""
 
+TUNER = (
+    *("auto/tuner.py", "auto/ratio_tuner.py", "auto/votes.py", "auto/announcer.py"),
+    "auto/step_times/round_timer.py",
+)
+"""The engine hands its rounds to these, as ``engine/fixed_options.py`` describes."""
+
 PARTS = {
     *(
         "flights.flight",
@@ -80,7 +86,7 @@ def test_other_folders_keep_to_the_surface():
     for path in PACKAGE.rglob("*.py"):
         name, source = path.relative_to(PACKAGE).as_posix(), path.read_text()
         more = [names for folder, names in EXCEPTIONS.items() if name.startswith(folder)]
-        if not name.startswith("engine/") and "engine" in source:
+        if not name.startswith(("engine/", *TUNER)) and "engine" in source:
             found[name] = trespasses(source, SURFACE.union(*more))
     assert not {name: uses for name, uses in found.items() if uses}, "give Engine a property"
 

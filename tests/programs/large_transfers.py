@@ -9,15 +9,15 @@ from forked_machines import die, main, require, run_job, say
 from benchmarks.gossiping import gossiping
 from gossip_hvd.adapter import furthest
 from gossip_hvd.anywhere.elastic import state_sender
-from gossip_hvd.anywhere.terminal import screen
 from gossip_hvd.buffer import pieces
+from gossip_hvd.job import transfers
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.operations.digests import digest_of
 
 pieces.PIECE = furthest.PIECE = 1 << 18
 state_sender.MESSAGE = state_sender.SMALLEST_WINDOW = 1 << 18
 state_sender.ASSUMED_BANDWIDTH = 0
-screen.QUIET_SECONDS = screen.PRINT_INTERVAL = screen.WRITE_INTERVAL = 0.0
+transfers.QUIET_SECONDS = transfers.PRINT_INTERVAL = transfers.WRITE_INTERVAL = 0.0
 
 
 def train(machine, **options):

@@ -11,10 +11,11 @@ import pytest
 from gossip_hvd import messages
 from gossip_hvd.anywhere.rendezvous.run_folder import TASK, new_run_folder
 from gossip_hvd.anywhere.supervisor.display import end_line
-from gossip_hvd.anywhere.terminal import screen, totals
+from gossip_hvd.anywhere.terminal import totals
 from gossip_hvd.anywhere.terminal.status import job_status, machine_report, step_seconds_alone
 from gossip_hvd.anywhere.terminal.status_lines import status_line
 from gossip_hvd.cli import main
+from gossip_hvd.job import transfers
 from gossip_hvd.output_streams import say
 
 
@@ -120,25 +121,25 @@ def test_the_same_model_is_claimed_only_if_it_was_compared(job):
 
 def test_a_long_transfer_shows_in_the_terminal_and_in_status(monkeypatch, capsys, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", f"{tmp_path}")
-    monkeypatch.setattr(screen, "time", clock := Clock())
+    monkeypatch.setattr(transfers, "time", clock := Clock())
     with new_run_folder() as folder:
         folder.write(TASK, {"meet": "a:1", "pid": 1})
         monkeypatch.setenv("GOSSIP_HVD_RUN_DIR", f"{folder.path}")
         for clock.now, done in ((0, 0), (1, 50), (2, 100)):
-            screen.report_transfer("receiving a small model", done, 100)
+            transfers.report_transfer("receiving a small model", done, 100)
         for clock.now, done in ((0, 0), (2, 10**7), (4, 2 * 10**7), (6, 3 * 10**7)):
-            screen.report_transfer("receiving the model", done, 10**9)
+            transfers.report_transfer("receiving the model", done, 10**9)
         expected = (
             "gossip_hvd: receiving the model: 20 MB of 1 GB, 3 minutes and 16 seconds left.\n"
         )
         assert capsys.readouterr().err == expected
         main(["status"])
         assert "model: 30 MB of 1 GB, 3 minutes and 14 seconds left." in capsys.readouterr().out
-        screen.report_transfer("receiving the model", 10**9, 10**9)
+        transfers.report_transfer("receiving the model", 10**9, 10**9)
         main(["status", "--json"])
         assert json.loads(capsys.readouterr().out)["transfer"] is None
         for clock.now, done, total in ((10, 0, 100), (14, 50, 100), (15, 0, 0)):  # A peer is lost.
-            screen.report_transfer("averaging", done, total)
+            transfers.report_transfer("averaging", done, total)
             assert bool(folder.read("transfer.json")) == (done == 50)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from gossip_hvd.auto.forecast import gain_of_auto
 from gossip_hvd.auto.policy import TRIAL
 from gossip_hvd.auto.step_times.measurements import Lateness, RecentSteps, RoundTimes
+from gossip_hvd.auto.tuner import tuner_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.methods.plan import WEIGHTS
 
@@ -17,7 +18,7 @@ def would_gain(engine: Engine, step: RoundTimes, late: Lateness | None = None) -
         step: the times of the rank that waits least.
         late: what late peers cost.
     """
-    tuner = engine.tuner
+    tuner = tuner_of(engine)
     if engine.staleness or tuner.leader is not tuner or WEIGHTS not in engine.method.needs.gossiped:
         return False
     steps = RecentSteps(

@@ -10,7 +10,7 @@ from functools import partial
 
 import numpy as np
 
-from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.model import Model, model_of
 from gossip_hvd.auto.sampling.check import Check
 from gossip_hvd.auto.sampling.sampler import PERIOD, Values
 from gossip_hvd.auto.sampling.samples import Sample
@@ -24,7 +24,7 @@ class FiniteWeights(Check):
 
     def start(self) -> bool:  # noqa: D102
         self._infinite: set[str] | None = None  # at the first look
-        model = self.sampler.model()
+        model = model_of(self.sampler)
         return self.sampler.chooses_method and bool(model and model.options.nan_policy == "raise")
 
     def is_due(self) -> bool:  # noqa: D102
@@ -36,11 +36,11 @@ class FiniteWeights(Check):
         infinite = {name for name, row in rows.items() if np.isinf(row).any()}
         if self._infinite is None:
             self._infinite = infinite
-            if (model := self.sampler.model()) and infinite:
+            if (model := model_of(self.sampler)) and infinite:
                 model.factory.evidence.forbid_gossip(f"{min(infinite)!r} has infinite values")
             return
         bad = {name for name, row in rows.items() if np.isnan(row).any()}
-        if (bad := bad | infinite - self._infinite) and (model := self.sampler.model()):
+        if (bad := bad | infinite - self._infinite) and (model := model_of(self.sampler)):
             model.at_next_reduction[self.topic] = partial(_refuse, min(bad))
 
 

@@ -16,6 +16,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from gossip_hvd.adapter.first_meeting import is_broadcast_announced
+from gossip_hvd.adapter.model import model_of
 from gossip_hvd.advice import either
 from gossip_hvd.auto.sampling.check import Check
 from gossip_hvd.auto.sampling.gathering import FIRST
@@ -70,7 +71,7 @@ class Hyperparameters(Check):
     def start(self) -> bool:
         """Ranks with equal weights need no such check, since ``replicas`` sees the effect."""
         self._restart(lags=False)
-        model = self.sampler.model()
+        model = model_of(self.sampler)
         never_gossips = self.sampler.chooses_method and not (model and model.has_local_steps)
         may_differ = self.sampler.is_sharded or (self.sampler.gossips and not never_gossips)
         return super().start() and may_differ

@@ -7,6 +7,7 @@ wait of any rank in any recent round is held against the link.
 from __future__ import annotations
 
 from gossip_hvd.adapter.checks.auto_gain import would_gain
+from gossip_hvd.adapter.model import model_of
 from gossip_hvd.auto.messages import try_auto
 from gossip_hvd.auto.rule import BRIEF
 from gossip_hvd.auto.sampling.check import Check
@@ -27,7 +28,7 @@ class LinkWait(Check):
     _was_long = False
 
     def on_window(self, window: Window) -> None:  # noqa: D102
-        model, waits = self.sampler.model(), window.values("least_wait")
+        model, waits = model_of(self.sampler), window.values("least_wait")
         if not self.checks.may_advise or model is None or None in waits:
             return
         if model.engine.tuner.changes_options:

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from gossip_hvd.adapter.first_meeting import is_broadcast_announced
+from gossip_hvd.adapter.model import model_of
 from gossip_hvd.advice import either
 from gossip_hvd.auto.sampling.check import Check
 from gossip_hvd.auto.sampling.gathering import FIRST
@@ -66,7 +67,7 @@ class Replicas(Check):
         return self._is_due
 
     def on_weights(self, sample: Sample) -> None:  # noqa: D102
-        if (model := self.sampler.model()) is None:
+        if (model := model_of(self.sampler)) is None:
             return
         sketch, meeting = Sketch.of(sample), model.first_meeting
         if self.sampler.count == 1:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 
+from gossip_hvd.adapter.model import model_of
 from gossip_hvd.auto.sampling.check import Check
 from gossip_hvd.auto.sampling.hyperparameters import Reading
 from gossip_hvd.job.context import Session
@@ -30,7 +31,7 @@ class SavedReplica(Check):
 
     def on_step(self, reading: Reading | None) -> None:
         """Count the exchanges since the save, and warn after the last one."""
-        session, model = self.sampler.session, self.sampler.model()
+        session, model = self.sampler.session, model_of(self.sampler)
         self._merges = session.replicas.merges
         if self._exchanges_left and model and self._bytes_sent != model.counters[1]:
             self._bytes_sent = model.counters[1]
@@ -41,13 +42,13 @@ class SavedReplica(Check):
     @property
     def is_watching(self) -> bool:
         """Whether a save would be this rank's first, and hold a replica that is not merged."""
-        replicas, model = self.sampler.session.replicas, self.sampler.model()
+        replicas, model = self.sampler.session.replicas, model_of(self.sampler)
         is_apart = replicas.apart and self._merges == replicas.merges
         return is_apart and not self._has_saved and model is not None and not model.ended
 
     def saved(self, line: str, merging: str) -> None:
         """Note that this line of the program has saved a replica, which ``merging`` prevents."""
-        session, model = self.sampler.session, self.sampler.model()
+        session, model = self.sampler.session, model_of(self.sampler)
         assert session.reports is not None
         self._has_saved = True
         if session.world.rank == 0:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gossip_hvd import messages
+from gossip_hvd.adapter.model import model_of
 from gossip_hvd.auto.rule import BRIEF
 from gossip_hvd.auto.sampling.check import Check
 from gossip_hvd.auto.sampling.hyperparameters import Reading
@@ -121,7 +122,7 @@ class ScriptBarrier(Check):
         return super().start()
 
     def on_step(self, reading: Reading | None) -> None:  # noqa: D102
-        if self._calls.totals and (model := self.sampler.model()):
+        if self._calls.totals and (model := model_of(self.sampler)):
             self._recent.stepping(model.counters[0])
 
     def window_report(self) -> Mapping[str, Any]:  # noqa: D102

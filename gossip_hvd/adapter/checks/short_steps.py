@@ -6,6 +6,7 @@ Rank 0 computes the option's factor from the values that ``sampling/gathering.py
 from __future__ import annotations
 
 from gossip_hvd import messages
+from gossip_hvd.adapter.model import model_of
 from gossip_hvd.auto.sampling.check import Check
 from gossip_hvd.auto.sampling.samples import GRADIENT, UPDATE, USED, JobSample
 from gossip_hvd.engine.lr_correction.factor import Estimate, updated_estimate
@@ -25,7 +26,7 @@ class ShortSteps(Check):
     _estimate = Estimate()
 
     def start(self) -> bool:  # noqa: D102
-        model = self.sampler.model()
+        model = model_of(self.sampler)
         return super().start() and bool(model and model.watches_lr)
 
     def on_job_sample(self, sample: JobSample) -> None:  # noqa: D102

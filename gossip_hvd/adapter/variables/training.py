@@ -507,7 +507,7 @@ class VariablesTraining:
         if not self._was_by_host:
             return self._has_all_reduced
         if not math.isnan(waited):
-            model.engine.tuner.timer.waited_for_host(max(0.0, waited))
+            model.tuner.timer.waited_for_host(max(0.0, waited))
         if self.overlap:
             self.overlap.source.is_following = False
         self._all_reduce()

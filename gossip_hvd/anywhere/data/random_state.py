@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from gossip_hvd.anywhere.supervisor.run_seed import has_seed_of_run
+from gossip_hvd.anywhere.rendezvous.run_seed import has_seed_of_run
 
 
 @dataclass(frozen=True)

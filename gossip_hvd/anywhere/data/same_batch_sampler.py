@@ -25,6 +25,7 @@ from gossip_hvd import messages
 from gossip_hvd.anywhere.data.batch_norms import BatchNorms
 from gossip_hvd.anywhere.data.batch_sampler import DividedBatchSampler
 from gossip_hvd.anywhere.data.random_state import noise_key, seed_noise
+from gossip_hvd.anywhere.data.same_batch_option import wants_same_batch
 from gossip_hvd.anywhere.data.short_step import divide_among_ranks, exceeds_shares
 from gossip_hvd.anywhere.data.skipped_batches import REMOVE_ROWS, warn_of_partial_skip
 from gossip_hvd.anywhere.terminal import screen
@@ -32,12 +33,7 @@ from gossip_hvd.job import session
 from gossip_hvd.job.batches import step_planner
 from gossip_hvd.job.batches.sample_weight import SAMPLER, CountedPosition
 from gossip_hvd.job.batches.shares import Batching, Division, Nodes
-from gossip_hvd.job.batches.speeds import (
-    declared_speed,
-    gather_settings,
-    mistake_in,
-    wants_same_batch,
-)
+from gossip_hvd.job.batches.speeds import declared_speed, gather_settings, mistake_in
 from gossip_hvd.job.batches.step_division import (
     NAME,
     StepDivision,

@@ -18,13 +18,11 @@ import threading
 import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from datetime import timedelta
 from typing import Any, NamedTuple
 
 import torch
 
 from gossip_hvd import messages
-from gossip_hvd.adapter.start import start_session
 from gossip_hvd.anywhere.rendezvous.arrival import configured_tls
 from gossip_hvd.anywhere.sockets.communicator import Network
 from gossip_hvd.anywhere.sockets.connect import bind, connect_all, listen
@@ -35,6 +33,7 @@ from gossip_hvd.job import session
 from gossip_hvd.job.environment import require_room_for_slurm_tasks, several_ranks
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.sites import Sites
+from gossip_hvd.torch.core.groups.subgroups import in_default_group, inherited_timeout
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.transport import interfaces
 
@@ -63,7 +62,7 @@ def start(node_size: int | None, sites: Sites | None, on_node_loss: str | None =
             "To survive a lost machine, start a torchrun on each, with GOSSIP_HVD_MEET."
         )
     backend: Any = Backend()
-    start_session(
+    session.init(
         "torch",
         backend,
         node_size=node_size,
@@ -160,21 +159,6 @@ def _own_address(master: str) -> str:
     return f"{address or interfaces.address_towards(master) or '127.0.0.1'}"
 
 
-def group_is_node() -> bool:
-    """Return whether the default process group has the ranks of this node only."""
-    current = session.current()
-    fits = dist.is_initialized() and dist.get_world_size() == len(current.node_ranks)
-    return bool(current.own_job) and (fits or isinstance(session.started("torch"), Backend))
-
-
-def in_default_group(sets: Iterable[Sequence[int]]) -> list[list[int]]:
-    """Translate sets of world ranks into the default process group, leaving out foreign ones."""
-    if not group_is_node():
-        return [list(ranks) for ranks in sets]
-    node = session.current().node_ranks
-    return [[*map(node.index, ranks)] for ranks in sets if ranks[0] in node]
-
-
 def _backends() -> str:
     """Return the default group's backends by device, with gloo for the CPU if it has none."""
     name = f"{dist.get_backend()}"
@@ -185,20 +169,6 @@ def _backends() -> str:
     if "cpu" not in (devices := known.get(name, ["cpu"])):  # Such as NCCL, and Intel's XCCL.
         name = ",".join(f"{device}:{name}" for device in devices)
     return f"cpu:gloo,{name}" if ":" in name and "cpu:" not in name else name
-
-
-def inherited_timeout() -> dict[str, timedelta]:
-    """Return the default group's timeout as an argument for a new group; empty if it tells none.
-
-    PyTorch would give a new group its own default, whatever ``init_process_group`` was told.
-    """
-    group = dist.group.WORLD
-    for device in getattr(group, "_device_types", None) or map(torch.device, ("cpu", "cuda")):
-        with suppress(AttributeError, RuntimeError):
-            backend = group._get_backend(device)
-            # With TORCH_DISTRIBUTED_DEBUG=DETAIL the backend is wrapped.
-            return {"timeout": getattr(backend, "wrapped_pg", backend).options._timeout}
-    return {}
 
 
 class Ranks(NamedTuple):

@@ -26,6 +26,7 @@ from gossip_hvd.anywhere.ddp.torchrun import dist
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import waiting
 from gossip_hvd.job import session
+from gossip_hvd.torch.core.groups.subgroups import group_is_node
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.torch.core.step.events import trainings
 
@@ -51,10 +52,10 @@ def follower_of(ddp: Any, *, overlaps: bool) -> Follower:
     current = session.current()
     if known := _followers().get(ddp):
         return known
-    group_size = len(current.node_ranks) if torchrun.group_is_node() else current.world.size
+    group_size = len(current.node_ranks) if group_is_node() else current.world.size
     if ddp.process_group.size() != group_size:
         raise _refusal("a process group of some ranks")
-    is_kept = torchrun.group_is_node() and not overlaps
+    is_kept = group_is_node() and not overlaps
     return KeptReducer(ddp) if is_kept else ReplacedReducer(ddp)
 
 

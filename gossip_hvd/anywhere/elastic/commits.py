@@ -2,7 +2,7 @@
 
 A new node asks the oldest node for the program's state. The oldest node streams it from its next
 commit on, and continues to train. When the new node has received it, all ranks wait at the same
-commit (see ``anywhere/elastic/joining.py``). There the oldest node sends the state again, without its
+commit (see ``elastic/joining.py``). There the oldest node sends the state again, without its
 large tensors: this updates counters, schedules and the optimizer's step. Then the new node joins,
 and all nodes take the exact mean of the weights, in which those of the new node do not count. Under
 all-reduce the second state is complete instead, since all optimizers must be equal.
@@ -22,7 +22,6 @@ import numpy as np
 
 from gossip_hvd.anywhere.elastic.job import STATES, LastingJob
 from gossip_hvd.anywhere.elastic.state_sender import StateSender
-from gossip_hvd.anywhere.terminal.screen import report_transfer_once
 from gossip_hvd.checkpoint.serializer import in_common
 from gossip_hvd.engine.progress import Steps, drive
 from gossip_hvd.engine.saving.checking import fingerprint
@@ -31,6 +30,7 @@ from gossip_hvd.failures.waits import Facts
 from gossip_hvd.job.agreement import differing_fact
 from gossip_hvd.job.package_versions import override_advice
 from gossip_hvd.job.recovery import Commits, ProgramState
+from gossip_hvd.job.transfers import report_transfer_once
 
 
 @dataclass(frozen=True)

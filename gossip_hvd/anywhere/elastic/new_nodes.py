@@ -1,6 +1,6 @@
 """Connects new nodes with the ranks of a running job.
 
-A new node's application reaches some rank of the job (see ``anywhere/rendezvous/meeting.py``), which passes
+A new node's application reaches some rank of the job (see ``rendezvous/meeting.py``), which passes
 it to the lowest rank. That one gives the node rank numbers, higher than all so far, and tells all
 ranks. Then whichever of an old and a new rank can reach the other calls. The node takes part only
 after it has joined (see ``anywhere/elastic/joining.py``).

@@ -14,8 +14,8 @@ import numpy as np
 
 from gossip_hvd.anywhere.elastic.job import STATES
 from gossip_hvd.anywhere.sockets.links import Links, SocketMessage
-from gossip_hvd.anywhere.terminal.screen import report_transfer_once
 from gossip_hvd.job.recovery import StateStream
+from gossip_hvd.job.transfers import report_transfer_once
 
 MESSAGE = 1 << 20
 """Bytes of a message."""

@@ -26,12 +26,12 @@ from typing import Any
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.furthest import compare_progress, send_state
+from gossip_hvd.adapter.loop_state import LoopState
 from gossip_hvd.adapter.model import START_CHECK
 from gossip_hvd.adapter.registry import collect_dropped_models, everywhere, run_all_pending, running
 from gossip_hvd.adapter.replaced_weights import recover_own_weights
 from gossip_hvd.anywhere.loop.trainer_settings import describe_differences, require_same_update
 from gossip_hvd.anywhere.rendezvous.run_folder import LEFT, mark_run
-from gossip_hvd.checkpoint.format import Format
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.job import session, stopping
@@ -49,46 +49,6 @@ PAUSE = 0.1
 """Seconds between two looks for it."""
 
 Wishes = frozenset[str]
-
-
-class LoopState:
-    """All that a machine needs to go on at another machine's step; each framework has a subclass.
-
-    Attributes:
-        form: how the framework's tensors become bytes.
-    """
-
-    form: Format
-
-    @property
-    def has_trained(self) -> bool:
-        """Whether the optimizer has a state; this decides between machines at the same step."""
-        return False
-
-    def settings(self) -> dict[str, str]:
-        """Return the trainer's settings; those that differ between machines are named."""
-        return {}
-
-    def collect(self) -> Any:
-        """Return the models, optimizers, schedules and counters, as values of a checkpoint."""
-        raise NotImplementedError
-
-    def load(self, values: Any) -> None:
-        """Load what ``collect`` has returned on another machine.
-
-        Raises:
-            ConfigError: if it belongs to another model.
-        """
-        raise NotImplementedError
-
-    def require_whole(self) -> None:
-        """Raise ConfigError if the state lacks something that another machine would need."""
-
-    def before_giving(self) -> None:
-        """Prepare for ``collect`` at the start, when no machine is further than this one."""
-
-    def equalize(self) -> None:
-        """Give all ranks the same weights, in case machines have loaded replicas of their own."""
 
 
 class TrainingLoop:

@@ -38,7 +38,7 @@ TOTALS = "totals.json"
 """What this machine has trained, written by its first rank; see ``anywhere/terminal/totals.py``."""
 
 TRANSFER = "transfer.json"
-"""The progress of a long transfer while one lasts; see ``anywhere/terminal/screen.py``."""
+"""The progress of a long transfer while one lasts; see ``job/transfers.py``."""
 
 STOP = "stop.json"
 """Exists once a stop has been requested on any machine."""
@@ -47,7 +47,7 @@ INTERRUPTED = "interrupted.json"
 """Exists once Ctrl-C has been pressed on this machine."""
 
 ERROR = "error.json"
-"""The ``text`` and ``time`` of the program's uncaught exception; see ``anywhere/supervisor/startup.py``."""
+"""The ``text`` and ``time`` of the program's uncaught exception; see ``supervisor/startup.py``."""
 
 REFUSED = "refused.json"
 """Why the program cannot train under ``run``, so that a restart would be in vain."""

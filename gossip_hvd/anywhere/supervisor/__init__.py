@@ -11,6 +11,6 @@
 - ``keras_programs.py`` stops a Keras program that would train alone.
 - ``display.py`` turns the job's status into a table, and its totals into the last line.
 
-The check before the program starts is ``anywhere/rendezvous/preflight.py``, and the files that all these
+The check before the program starts is ``rendezvous/preflight.py``, and the files that all these
 processes share are described in ``anywhere/rendezvous/run_folder.py``.
 """

@@ -1,4 +1,4 @@
-"""Turns what ``anywhere/terminal/status.py`` writes into the table of ``status`` and ``run``'s last line."""
+"""Turns what ``terminal/status.py`` writes into the table of ``status`` and ``run``'s last line."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def status_rows(status: Status) -> list[list[str]]:
 
 
 def steps_and_time(totals: Status | None) -> str:
-    """Say how much this machine has trained; ``totals`` are those of ``anywhere/terminal/totals.py``."""
+    """Say how much this machine has trained; ``totals`` are those of ``terminal/totals.py``."""
     if not totals:
         return "0 steps"
     return f"{counted(totals['steps'], 'step')} in {duration(totals['seconds'])}"

@@ -1,7 +1,7 @@
 """Lets the ``run`` commands of a job tell each other how their programs have ended.
 
 A program that fails in its imports never reaches the others, so only its ``run`` can say why it is
-missing. The commands keep the connections of ``anywhere/rendezvous/preflight.py`` for this. One that is
+missing. The commands keep the connections of ``rendezvous/preflight.py`` for this. One that is
 typed again later has none. So the reports decide nothing about the training; they only spare a
 machine the wait for a job that has ended.
 """

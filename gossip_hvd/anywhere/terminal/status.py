@@ -54,7 +54,8 @@ def report_status(model: Model) -> None:
     """Under ``run``, let the status follow this model; otherwise do nothing."""
     current = model.session
     if current.own_job and (folder := current_run()):
-        current.service(JobStatus, lambda: JobStatus(current, folder)).follow(model)
+        current.status = status = current.service(JobStatus, lambda: JobStatus(current, folder))
+        status.follow(model)
 
 
 def status_of(current: Session) -> JobStatus | None:

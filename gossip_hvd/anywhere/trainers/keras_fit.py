@@ -1,4 +1,4 @@
-"""Makes ``fit`` on machines that meet by address one job, through ``anywhere/loop/training_loop.py``.
+"""Makes ``fit`` on machines that meet by address one job, through ``loop/training_loop.py``.
 
 Two callbacks surround those of the script, whose order therefore does not matter. The first one
 compares where the machines start, lets returning machines join, and gives all ranks the same logs.
@@ -11,7 +11,8 @@ import signal
 from collections.abc import Sequence
 from typing import Any
 
-from gossip_hvd.anywhere.loop.training_loop import SAVE, STOP, LoopState, TrainingLoop
+from gossip_hvd.adapter.loop_state import LoopState
+from gossip_hvd.anywhere.loop.training_loop import SAVE, STOP, TrainingLoop
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures import signals
 from gossip_hvd.job import session, stopping

@@ -22,6 +22,7 @@ import numpy as np
 from gossip_hvd.auto.findings import DATA_SKEW, SHUFFLED_DATA, Finding
 from gossip_hvd.auto.sampling.check import Check
 from gossip_hvd.auto.sampling.samples import GRADIENT, Floats, JobSample
+from gossip_hvd.auto.tuner import tuner_of
 
 FIRST, EARLIEST_WARNING = 4, 96
 """The first step that counts, and the first by which most pairs of steps are far apart in time."""
@@ -105,7 +106,9 @@ class DataSkew(Check):
         self._samples += 1
         others_object = sampler.has_finding or any(one is not self for one in sampler.undecided)
         if found.is_shuffled and not others_object and (engine := sampler.engine):
-            engine.tuner.take_finding(Finding(SHUFFLED_DATA, sample.step, "the data are shuffled"))
+            tuner_of(engine).take_finding(
+                Finding(SHUFFLED_DATA, sample.step, "the data are shuffled")
+            )
             self.is_undecided = False
         elif self._samples >= MOST_STEPS:
             self.is_undecided = False

@@ -27,6 +27,7 @@ from gossip_hvd.auto.guards.codec_error import (
 from gossip_hvd.auto.sampling.check import Check
 from gossip_hvd.auto.sampling.sampler import Values
 from gossip_hvd.auto.sampling.samples import Floats, GradientBlocks
+from gossip_hvd.auto.tuner import tuner_of
 from gossip_hvd.methods import RoundedAllReduce
 
 FOR_A_PROOF, FOR_A_FINDING = 3, 6
@@ -69,7 +70,7 @@ class QuantizationError(Check):
         if sampler.chooses_method and not sampler.all_reduces:
             return False
         is_early = self._sent < (WINDOW if self._has_values else MOST_STEPS)
-        is_turn = sampler.rounds % PERIOD == 0 and not engine.tuner.has_short_host_steps
+        is_turn = sampler.rounds % PERIOD == 0 and not tuner_of(engine).has_short_host_steps
         return is_early or is_turn
 
     def on_blocks(self, blocks: GradientBlocks) -> None:  # noqa: D102
@@ -147,7 +148,9 @@ class QuantizationError(Check):
             )
         elif (engine := sampler.engine) is not None:
             verdicts = tuple(self._too_coarse), tuple(self._fitting)
-            engine.tuner.take_finding(Finding(QUANTIZATION_ERROR, sampler.total, reason, *verdicts))
+            tuner_of(engine).take_finding(
+                Finding(QUANTIZATION_ERROR, sampler.total, reason, *verdicts)
+            )
 
     def on_error(self, error: Exception) -> None:
         """Rule out all quantization under ``method="auto"``, since nothing checks it any more."""

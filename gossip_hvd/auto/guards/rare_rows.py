@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.advice import either, how_to_choose_auto
 from gossip_hvd.auto.findings import RARE_ROWS, Finding
 from gossip_hvd.auto.sampling.check import Check
+from gossip_hvd.auto.sampling.sampled_model import Optimizer
 from gossip_hvd.auto.sampling.sampler import Values
 from gossip_hvd.auto.sampling.samples import RAREST, Sample, TableGradient
 
@@ -94,8 +94,9 @@ class RareRows(Check):
     def _report(self, table: TableGradient) -> bool:
         """Report the harm that rare rows do; return whether there is any."""
         used, rows = np.unique(table.rows).size, table.shape[0]
-        model = self.sampler.model()
-        optimizer = model.factory.facts if model else OptimizerFacts()
+        if (model := self.sampler.model()) is None:
+            return False
+        optimizer = model.factory.facts
         learns_less = self.sampler.gossips and not optimizer.is_linear
         wasteful = bool(table.is_sparse and np.prod(table.shape) >= LARGE and used * UNUSED < rows)
         reason = f"a batch uses {used} of the {rows} rows of {table.name!r}"
@@ -107,7 +108,7 @@ class RareRows(Check):
             self.warn(text)
         return bool(harms)
 
-    def _learning(self, optimizer: OptimizerFacts) -> str:
+    def _learning(self, optimizer: Optimizer) -> str:
         learn = "learn" if optimizer.responses or optimizer.rule else "may learn"
         return (
             f"With {optimizer.name} and method {self.method.name!r} such rare rows {learn} more "

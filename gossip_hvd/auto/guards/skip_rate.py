@@ -10,6 +10,7 @@ import math
 from collections import deque
 
 from gossip_hvd.auto.findings import SKIPPED_STEPS, Finding
+from gossip_hvd.auto.tuner import tuner_of
 from gossip_hvd.engine.engine import Engine
 
 WINDOW = 100
@@ -48,7 +49,7 @@ class SkipRate:
         is_skipped_in_gossip = self._last is self._gossiped and not self._has_stepped
         if is_skipped_in_gossip and not self._has_found and self._is_too_often():
             self._has_found = True
-            engine.tuner.take_finding(Finding(SKIPPED_STEPS, engine.reductions, self._reason()))
+            tuner_of(engine).take_finding(Finding(SKIPPED_STEPS, engine.reductions, self._reason()))
         kind = self._gossiped if gossips and len(self._before) >= FEWEST else self._before
         self._last, self._has_stepped = kind if counts else None, False
 

@@ -1,23 +1,34 @@
-"""The base class of the checks."""
+"""The base class of the checks and the guards."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from gossip_hvd.auto.findings import Finding
-from gossip_hvd.auto.sampling.sampler import Subscriber
+from gossip_hvd.auto.sampling.sampler import StepSampler, Subscriber
 
-if TYPE_CHECKING:
-    from gossip_hvd.adapter.checks.checks import Checks
+
+class Warnings(Protocol):
+    """What all checks of one model share; ``on`` is False if the user has turned them off."""
+
+    sampler: StepSampler
+    on: bool
+    may_advise: bool
+
+    def warn(self, topic: str, text: str) -> None:
+        """Warn once for each model."""
+
+    def advise(self, sentence: str) -> None:
+        """Advise ``recipe="auto"`` once."""
 
 
 class Check(Subscriber):
-    """Overrides some events of ``Subscriber``, and only reads and warns.
+    """Overrides some events of ``Subscriber``, and reports what it finds.
 
     Its ``topic`` also names its warning, which rank 0 gives once for each model.
     """
 
-    def __init__(self, checks: Checks) -> None:
+    def __init__(self, checks: Warnings) -> None:
         super().__init__(checks.sampler)
         self.checks, self.method = checks, checks.sampler.method
 

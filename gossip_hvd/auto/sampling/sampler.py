@@ -15,9 +15,9 @@ from operator import methodcaller
 from typing import TYPE_CHECKING, Any
 
 from gossip_hvd import messages
-from gossip_hvd.adapter.model import Model
 from gossip_hvd.auto.findings import Finding
 from gossip_hvd.auto.sampling.hyperparameters import Reading
+from gossip_hvd.auto.sampling.sampled_model import SampledModel
 from gossip_hvd.auto.sampling.samples import (
     GradientBlocks,
     JobSample,
@@ -26,6 +26,7 @@ from gossip_hvd.auto.sampling.samples import (
     TableGradient,
     is_sampled,
 )
+from gossip_hvd.auto.tuner import tuner_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.methods.host_allreduce import HostAllReduce
 
@@ -152,7 +153,7 @@ class StepSampler:
         read_weights: returns a sample of the weights as they are now; the framework sets it.
     """
 
-    def __init__(self, model: Model) -> None:
+    def __init__(self, model: SampledModel) -> None:
         session, needs = model.session, model.base_method.needs
         assert session.reports is not None
         self.session, self.method, self.number = session, model.base_method, model.number
@@ -182,7 +183,7 @@ class StepSampler:
     def is_out_of_data(self) -> bool:
         """Whether this rank only follows the steps of others, so that its weights say nothing."""
         model = self.model()
-        return model is not None and model.is_out_of_data
+        return model is not None and model.engine.tuner.is_out_of_data
 
     @property
     def undecided(self) -> list[Subscriber]:
@@ -225,7 +226,7 @@ class StepSampler:
     def forbid_gossip(self, finding: Finding) -> bool:
         """Offer a finding to the tuner; return whether it remedies that."""
         engine = self.engine
-        is_taken = engine is not None and engine.tuner.take_finding(finding)
+        is_taken = engine is not None and tuner_of(engine).take_finding(finding)
         self.has_finding = self.has_finding or is_taken
         return is_taken
 

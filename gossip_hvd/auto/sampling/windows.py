@@ -19,6 +19,7 @@ from gossip_hvd.auto.sampling.hyperparameters import Reading
 from gossip_hvd.auto.sampling.sampler import Subscriber
 from gossip_hvd.auto.step_times.measurements import Processor, RankSamples, StepSample
 from gossip_hvd.auto.step_times.stragglers import Timeline
+from gossip_hvd.auto.tuner import tuner_of
 from gossip_hvd.engine.progress import seconds_of_arithmetic
 from gossip_hvd.failures.waits import seconds_waited
 from gossip_hvd.job.batches.machine_speeds import StepTimes
@@ -160,17 +161,17 @@ class StepWindows(Subscriber):
             if is_whole or (weight.nodes, weight.shares) != (self._nodes, self._shares):
                 self._restart()
             self._byte_counts.add(self._bytes_sent())
-            self._has_untuned_step |= engine.tuner.awaits_review
+            self._has_untuned_step |= tuner_of(engine).awaits_review
         measured = self._timer.step()
         (weight.timers.add if self._timer.is_timing else weight.timers.discard)(self._timer)
         if not measured:
             return
         report = self._report(measured)
-        report["least_wait"] = engine.tuner.timer.least_wait()
-        report["steps"] = plain_samples(engine.tuner.timer.rank_samples())
+        report["least_wait"] = tuner_of(engine).timer.least_wait()
+        report["steps"] = plain_samples(tuner_of(engine).timer.rank_samples())
         for more in self.sampler.publish(methodcaller("window_report")):
             report |= more
-        self._has_untuned_step = engine.tuner.awaits_review  # Its round is in the next window.
+        self._has_untuned_step = tuner_of(engine).awaits_review  # Its round is in the next window.
         self._begin_window()
         self.sampler.send([0], self.topic, **report)
 

@@ -17,7 +17,6 @@ from typing import Any
 
 import numpy as np
 
-from gossip_hvd.auto.candidates import ExchangeConfig
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.arithmetic.chunks import SentSnapshot
@@ -89,7 +88,7 @@ class Saved:
     snapshot: SentSnapshot | None
     ahead: Bytes | None
     deferred: dict[str, tuple[Bytes, Bytes]]
-    chosen: ExchangeConfig | None
+    chosen: Any
     tuning: list[Any]
     split: dict[str, Bytes]
     edits: dict[str, Bytes]

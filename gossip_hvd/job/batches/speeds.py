@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 
 from gossip_hvd import messages
-from gossip_hvd.anywhere.rendezvous.run_folder import current_run, current_task
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import ADVICE, gather_values
@@ -141,30 +140,6 @@ def declared_speed(option: object = None) -> float | None:
     return float(speed) if is_speed(speed) else None
 
 
-def is_under_run() -> bool:
-    """Whether ``gossip_hvd run`` has started this program."""
-    return current_run() is not None
-
-
-def wants_same_batch(option: bool | None) -> bool:
-    """Return a script's option ``same_batch``; if it gives none, that of ``run``."""
-    if option is not None:
-        return bool(option)
-    return bool(current_task().get("options", {}).get("same_batch"))
-
-
-def require_own_launch(ranks: int) -> None:
-    """Raise ConfigError unless a trainer with so many ranks makes the batches of one machine."""
-    current = session.current()
-    is_own = current.own_job is not None or len(current.cluster.nodes) == 1
-    if not is_own or ranks != len(current.node_ranks):
-        raise ConfigError(
-            f"{NAME} needs a trainer that counts the ranks of one machine, but this one counts "
-            f"{ranks}, and the job's nodes have {[*current.cluster.node_sizes]}. Start the command "
-            "for one machine on each of them, by gossip_hvd run or with GOSSIP_HVD_MEET."
-        )
-
-
 def agree_on_division(
     what: str,
     length: int,
@@ -197,7 +172,7 @@ def agree_on_division(
     mistake = mistake_in(limit, speed)
     own: dict[str, Any] = {} if mistake else {"limit": [*map(int, limit)], "resumed": resumed}
     own["speed"] = float(speed) if speed and is_speed(speed) else None if speed is None else AUTO
-    own["under run"] = is_under_run()
+    own["under run"] = bool(setting("RUN_DIR"))
     common = {"the length of the data set": length, "drop_last": bool(drop_last), **common}
     every = gather_settings(what, common, own, mistake)
     limits = tuple(Batching(*one["limit"]) for one in every)

@@ -7,7 +7,6 @@ from typing import Any
 
 import keras
 
-from gossip_hvd.adapter.start import start_session
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.watching import watch
@@ -55,7 +54,7 @@ def init(
     backend = framework()
     if backend.name == "tensorflow":
         import_module("gossip_hvd.tensorflow.threads").provide_threads_for_overlap()
-    start_session(
+    session.init(
         backend.name,
         backend.hvd,
         comm,

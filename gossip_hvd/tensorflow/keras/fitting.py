@@ -12,8 +12,8 @@ from typing import Any
 
 from gossip_hvd.adapter import elastic
 from gossip_hvd.adapter.first_meeting import announce_broadcast
-from gossip_hvd.anywhere.trainers.keras_fit import FitJob
 from gossip_hvd.job import session
+from gossip_hvd.job.backend import backend
 from gossip_hvd.tensorflow.keras.callbacks.checkpoint import GossipCheckpoint
 from gossip_hvd.tensorflow.keras.callbacks.merges import FitMerges, gossiping_in
 from gossip_hvd.tensorflow.keras.callbacks.progress import FitProgress
@@ -84,7 +84,7 @@ def surround_callbacks(container: Any, *args: Any, **kwargs: Any) -> None:
         first = [counter._follow(FitProgress(every, fit.epoch))]
     elif current.own_job and _needs_all_ranks(model, given):
         call = _calls[current.world] = _calls.get(current.world, 0) + 1
-        job = FitJob(progress := FitProgress(every, fit.epoch), given, call)
+        job = backend().keras_fit(progress := FitProgress(every, fit.epoch), given, call)
         first, last = [progress, job.first], [job.last]
         fit.cleanup.callback(job.end)
     resumes = bool(first)

@@ -1,6 +1,6 @@
 """Finds out how an optimizer of Keras steps, and how it clips, as ``lr_correction`` needs to know.
 
-A new optimizer with the same configuration trains a small variable; ``engine/lr_correction/response.py``
+A new optimizer with the same configuration trains a small variable; ``lr_correction/response.py``
 says with which gradients, and what follows from the steps.
 """
 

@@ -7,8 +7,8 @@ import json
 
 from gossip_hvd.anywhere.rendezvous.run_folder import STATUS, STOP, TASK, TRANSFER
 from gossip_hvd.anywhere.supervisor.display import COLUMNS, FRESH, Status, age_of, status_rows
-from gossip_hvd.anywhere.terminal.screen import describe_transfer
 from gossip_hvd.anywhere.terminal.status_lines import verdict
+from gossip_hvd.job.transfers import describe_transfer
 from gossip_hvd.quantities import figure
 from gossip_hvd.tools.commands.running import add_choice_of_job, chosen_job
 from gossip_hvd.tools.commands.tables import show

@@ -6,7 +6,6 @@ from typing import Any
 
 import horovod.torch as horovod
 
-from gossip_hvd.adapter.start import start_session
 from gossip_hvd.advice import advise_for_attach
 from gossip_hvd.job import session
 from gossip_hvd.topology.sites import Sites
@@ -56,7 +55,7 @@ def init(
     """
     advise_for_attach(False)
     is_first = not session.is_initialized() or "torch" not in session.current().frameworks
-    start_session(
+    session.init(
         "torch",
         horovod,
         comm,

@@ -17,11 +17,11 @@ from torch.utils.data import BatchSampler, DistributedSampler, IterableDataset
 
 from gossip_hvd.anywhere import ddp
 from gossip_hvd.anywhere.data.batch_sampler import DividedBatchSampler
+from gossip_hvd.anywhere.data.same_batch_option import wants_same_batch
 from gossip_hvd.anywhere.data.same_batch_sampler import SameBatchSampler, batch_sampler_class
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
-from gossip_hvd.job.batches.speeds import wants_same_batch
 from gossip_hvd.torch.core.data.epochs import PartOfEpoch, epochs_from, with_batch_sampler
 
 

@@ -1,4 +1,4 @@
-"""What ``run`` adds to the processes of a program that it starts; see ``anywhere/supervisor/startup.py``.
+"""What ``run`` adds to the processes of a program that it starts; see ``supervisor/startup.py``.
 
 - ``hugging_face.py`` and ``lightning.py`` add the adapters that a script would add by hand.
 - ``announcing.py`` and the two ``*_screen.py`` print the start, and log the job's status.

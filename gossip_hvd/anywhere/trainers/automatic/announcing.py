@@ -1,4 +1,4 @@
-"""Says what a trainer under ``run`` trains and what is added to it; see ``anywhere/terminal/screen.py``."""
+"""Says what a trainer under ``run`` trains and what is added to it; see ``terminal/screen.py``."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Saves a trainer's checkpoint on a machine that is cut off from the job, before its program ends.
 
-A machine that cannot tell a dead peer from a cut link must stop (``anywhere/elastic/view.py``), and it may
+A machine that cannot tell a dead peer from a cut link must stop (``elastic/view.py``), and it may
 have the only copy of the progress. The error comes in the middle of a step, and nobody is left to
 merge with. So the checkpoint holds this machine's replica, and a resumed job repeats that step.
 """

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from gossip_hvd.anywhere.data.random_state import RandomState
 from gossip_hvd.anywhere.data.row_sample import Reading
 from gossip_hvd.anywhere.rendezvous.run_folder import current_task
-from gossip_hvd.anywhere.supervisor.run_seed import has_seed_of_run, separate_noise
+from gossip_hvd.anywhere.rendezvous.run_seed import has_seed_of_run, separate_noise
 from gossip_hvd.anywhere.supervisor.unattached import stop_program
 from gossip_hvd.anywhere.trainers.automatic import training
 from gossip_hvd.anywhere.trainers.automatic.beginning import (

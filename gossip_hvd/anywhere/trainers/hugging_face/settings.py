@@ -1,4 +1,4 @@
-"""The settings of a ``Trainer`` that machines compare; see ``anywhere/loop/trainer_settings.py``."""
+"""The settings of a ``Trainer`` that machines compare; see ``loop/trainer_settings.py``."""
 
 from __future__ import annotations
 

@@ -17,6 +17,7 @@ from accelerate.utils.memory import should_reduce_batch_size
 
 from gossip_hvd import messages
 from gossip_hvd.anywhere import ddp
+from gossip_hvd.anywhere.data.same_batch_option import require_own_launch, wants_same_batch
 from gossip_hvd.anywhere.trainers.hugging_face.data import JobData, TrainingData
 from gossip_hvd.anywhere.trainers.hugging_face.resuming import (
     OtherStepError,
@@ -27,7 +28,6 @@ from gossip_hvd.anywhere.trainers.hugging_face.run import TrainerRun
 from gossip_hvd.anywhere.trainers.hugging_face.same_batch import EmptyPass, SameBatchData
 from gossip_hvd.errors import ConfigError, unknown
 from gossip_hvd.job import session
-from gossip_hvd.job.batches.speeds import require_own_launch, wants_same_batch
 from gossip_hvd.job.environment import several_ranks
 from gossip_hvd.settings import setting
 

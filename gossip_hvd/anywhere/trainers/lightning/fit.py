@@ -12,6 +12,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.anywhere import ddp
+from gossip_hvd.anywhere.data.same_batch_option import require_own_launch, wants_same_batch
 from gossip_hvd.anywhere.loop.training_loop import TrainingLoop, needs_all_machines
 from gossip_hvd.anywhere.trainers.lightning import checkpoints, loggers
 from gossip_hvd.anywhere.trainers.lightning.data import TrainingData
@@ -25,7 +26,6 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
-from gossip_hvd.job.batches.speeds import require_own_launch, wants_same_batch
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor, own_state
 
 REFUSED = {"DeepSpeedStrategy": "DeepSpeed", "FSDPStrategy": "FSDP 1 (FSDPStrategy)"}

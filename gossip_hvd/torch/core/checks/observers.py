@@ -45,6 +45,8 @@ class Observed:
 class TorchCheck(Check):
     """A check that reads more of PyTorch's objects than the events carry."""
 
+    checks: Checks
+
     def __init__(self, checks: Checks, seen: Observed) -> None:
         super().__init__(checks)
         self._seen = weakref.ref(seen)  # A check must not keep the model alive.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import sys
 from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any
@@ -14,7 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.registry import running
-from gossip_hvd.anywhere.supervisor.run_seed import STARTUP
+from gossip_hvd.job.backend import backend
 from gossip_hvd.settings import PREFIX
 
 ALLOWED = 2
@@ -35,9 +34,9 @@ def watch_for_unattached_steps() -> None:
 
 def stop_watching() -> None:
     """An optimizer has been attached or wrapped."""
-    of_run = getattr(sys.modules.get(STARTUP), "step_hooks", ())
-    for hook in (*_hooks, *of_run):
+    for hook in _hooks:
         hook.remove()
+    backend().optimizer_wrapped()
 
 
 def _stepping(optimizer: torch.optim.Optimizer, steps: Iterator[int]) -> None:

@@ -16,13 +16,10 @@ import psutil
 import torch
 
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.anywhere.rendezvous.run_folder import current_run
-from gossip_hvd.anywhere.supervisor.unattached import stop_program
-from gossip_hvd.anywhere.terminal.screen import tell_at_start
 from gossip_hvd.buffer import device
 from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import ranks
+from gossip_hvd.job.backend import backend
 from gossip_hvd.quantities import amount
 from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
@@ -60,8 +57,6 @@ def check_memory(
         _require_host_memory(on_host, layout)
         if isinstance(memory, DeviceMemory):
             _require_gpu_memory(memory, _still_to_allocate(layout, parameters, optimizer))
-    if not current_run():
-        return
     if isinstance(memory, DeviceMemory):
         sentence = (
             f"The sparse recipe takes {amount(on_host)} of host memory, or of the GPU's if there "
@@ -71,7 +66,7 @@ def check_memory(
         if any(parameter.device.type != "cpu" for parameter in parameters):
             on_host += ranks.local_size() * layout.nbytes  # The host mixes a copy of the weights.
         sentence = f"The sparse recipe takes {amount(on_host)} of host memory."
-    tell_at_start("memory", sentence)
+    backend().tell_memory(sentence)
 
 
 def scratch_bytes(layout: Layout) -> int:
@@ -134,10 +129,7 @@ def _require_gpu_memory(memory: DeviceMemory, coming: int) -> None:
 
 
 def _refuse(why: str) -> None:
-    why += " GOSSIP_HVD_CHECKS=off tries all the same."
-    if current_run():
-        stop_program(why)
-    raise ConfigError(why)
+    backend().refuse(f"{why} GOSSIP_HVD_CHECKS=off tries all the same.")
 
 
 def _count_weights(layout: Layout) -> int:

@@ -8,10 +8,10 @@ from typing import Any
 import torch
 
 from gossip_hvd.advice import name_of
-from gossip_hvd.anywhere.ddp import torchrun
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.environment import variables
+from gossip_hvd.torch.core.groups import subgroups
 from gossip_hvd.torch.core.groups.default_group import init_process_group
 from gossip_hvd.torch.core.operations import compat, dtensors
 
@@ -63,7 +63,7 @@ def node_mesh(device_type: str | None = None) -> Any:
         raise ConfigError(f"{call}({device_type!r}): expected 'cpu', or 'cuda' if there is a GPU.")
     if (device_type, dist.group.WORLD) not in _meshes:
         dtensors.require_node_meshes(call, ())
-        if not torchrun.group_is_node():
+        if not subgroups.group_is_node():
             init_process_group()
         _name_groups_by_ranks()
         nodes = current.cluster.flat.nodes
@@ -71,9 +71,9 @@ def node_mesh(device_type: str | None = None) -> Any:
         # Otherwise gloo listens on the address of the host's name, which need not have one.
         with variables({"GLOO_SOCKET_IFNAME": "lo"} if on_one_host else {}):
             group, _ = dist.new_subgroups_by_enumeration(
-                torchrun.in_default_group(nodes),
+                subgroups.in_default_group(nodes),
                 backend=BACKENDS[device_type],
-                **torchrun.inherited_timeout(),
+                **subgroups.inherited_timeout(),
             )
         mesh = dist.DeviceMesh.from_group(group, device_type, mesh_dim_names=("node",))
         _meshes[device_type, dist.group.WORLD] = mesh

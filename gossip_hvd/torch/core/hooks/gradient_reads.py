@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 
 import torch
 
-OWN_CODE = "gossip_hvd.torch.core."
+OWN_CODE = "gossip_hvd.torch.core.", "gossip_hvd.anywhere.data."
 """These modules use gradients too, and decide nothing by them."""
 
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import torch
 
+from gossip_hvd.adapter.loop_state import LoopState
 from gossip_hvd.adapter.registry import everywhere, running
-from gossip_hvd.anywhere.loop.training_loop import LoopState
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.model import quantized

@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterable, Iterator
 
 import torch
 
-from gossip_hvd.anywhere.terminal.screen import report_transfer_once
 from gossip_hvd.buffer import pieces as cutting
 from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.job.transfers import report_transfer_once
 from gossip_hvd.torch.core.operations.tensors import overwrite
 
 

@@ -1,6 +1,6 @@
 """Finds out how an optimizer of PyTorch steps each parameter, as ``lr_correction`` needs to know.
 
-New optimizers of the same class and options train a small tensor; ``engine/lr_correction/response.py``
+New optimizers of the same class and options train a small tensor; ``lr_correction/response.py``
 says with which gradients, and what follows from the steps.
 """
 

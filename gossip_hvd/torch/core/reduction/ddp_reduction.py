@@ -68,8 +68,7 @@ class DdpReduction(NodeReduction):
             for bundle in self._bundles
             for inside in (False, True)
         )
-        self._bundles = [bundle for bundle in parts if bundle.members]
-        self._bundle_of = {id(p): bundle for bundle in self._bundles for _, p in bundle.members}
+        self._use([bundle for bundle in parts if bundle.members])
 
     def leave_to_ddp(self, ids: Set[int]) -> None:
         """DDP itself averages the gradients of these parameters in the next backward pass."""
@@ -89,7 +88,7 @@ class DdpReduction(NodeReduction):
         """See ``NodeReduction``; a script that edits its gradients may have every pass reduced."""
         if self._defers_passes:
             is_short = self._done_passes > 0
-            if self._edits.must_reduce_every_pass(self._parameters(), is_short=is_short):
+            if self._edits.must_reduce_every_pass(self._parameters, is_short=is_short):
                 self.await_passes(1)
         super()._complete_gradients(again=again)
 
@@ -131,14 +130,14 @@ class DdpReduction(NodeReduction):
         finally:
             self._left_to_ddp.clear()
         if self._defers_passes:
-            self._edits.backward_ended(self._parameters())
+            self._edits.backward_ended(self._parameters)
 
     def _reduce(self) -> None:
         self._expected = False
         if not self.options.find_unused_parameters:
             super()._reduce()
             return
-        members = [*self._parameters()]
+        members = [*self._parameters]
         mine = [p.grad is not None and not self._following for p in members]  # Zeros are unused.
         used = torch.tensor(mine, dtype=torch.int32, device="cpu")
         model, name = self._model, f"{self._reducers.prefix}.used"

@@ -180,7 +180,7 @@ class Training:
 
     def waited_for_host(self, seconds: float | DeviceStep) -> None:
         """The host library has averaged over all ranks, and kept the step waiting so long."""
-        self.model.engine.tuner.timer.waited_for_host(seconds)
+        self.model.tuner.timer.waited_for_host(seconds)
 
     def reduced(self) -> None:
         """The node has averaged its gradients."""
@@ -261,8 +261,8 @@ class Training:
         self._corrected_rates.restore_after_error()
         if self.model.engine.step_failed():
             self.model.break_off(
-                f"optimizer.step() raised after method {self.model.base_method.name!r} had prepared the "
-                "weights for it"
+                f"optimizer.step() raised after method {self.model.base_method.name!r} had "
+                "prepared the weights for it"
             )
 
     def end_skipped_step(self) -> None:

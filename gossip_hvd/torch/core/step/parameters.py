@@ -157,7 +157,7 @@ class TrainedParameters:
             self._gradients = ReadyGradients(memory, self.of_fields)
         if overlaps and not model.base_method.needs.replicated:
             self._predictions = found = predictions_for(self._optimizer, memory, self.of_fields)
-            model.engine.tuner.overlaps_only_if_auto = self._optimizer.kind not in PREDICTED
+            model.tuner.overlaps_only_if_auto = self._optimizer.kind not in PREDICTED
             if found and model.corrects_lr:
                 found.read_groups = self._rates.groups_by_parameter
         parameters = [by_name[n] for n in names if n in by_name]

@@ -1,6 +1,6 @@
 """Gives each rank noise of its own, once the seed of ``run`` has split the data alike on all.
 
-``anywhere/supervisor/startup.py`` seeds the program before it starts. Generators that the program has seeded
+``supervisor/startup.py`` seeds the program before it starts. Generators that the program has seeded
 itself are left alone.
 """
 
