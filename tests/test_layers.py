@@ -13,7 +13,7 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
-from launch import SLOWER
+from launch import PROGRAMS, SLOWER, launch
 
 import gossip_hvd
 
@@ -213,6 +213,13 @@ def test_the_plug_in_imports_neither_anywhere_nor_the_tools() -> None:
         for one in imports(path):
             is_ours = one.module.startswith("gossip_hvd.")
             assert not is_ours or is_of_plug_in(file_of(one.module)), f"{path}:{one.line}"
+
+
+@pytest.mark.slow
+def test_a_step_under_horovod_loads_neither_anywhere_nor_the_tools() -> None:
+    outcome = launch(PROGRAMS / "plug_in_alone.py", 2, cold=True)
+    assert outcome.code == 0, outcome.text
+    assert outcome.out.count("loaded: []") == 2, outcome.text
 
 
 def test_the_top_has_few_folders_and_they_form_no_circle() -> None:

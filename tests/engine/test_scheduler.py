@@ -94,7 +94,7 @@ class Program(Model):
         equal = {
             "service": lambda kind, make=None: kind(),
             "roster": SimpleNamespace(data_rank_of=int),
-            "services": {},
+            "status": None,
         }
         self.session = SimpleNamespace(terminator=terminator, **equal)
 

@@ -31,4 +31,4 @@ def test_it_names_only_files_that_exist_and_every_folder():
     for name in re.findall(r"[\w/]+\.py\b", TEXT):
         assert any(file.endswith(f"/{name}") for file in files), name
     folders = {path.parent.name for path in ROOT.glob("gossip_hvd/*/__init__.py")}
-    assert {name for name in folders if f"`{name}/`" not in TEXT} <= {"costs"}  # an alias
+    assert not {name for name in folders if f"`{name}/`" not in TEXT}

@@ -12,10 +12,16 @@ import pytest
 from gossip_hvd import messages
 from gossip_hvd.adapter.first_rounds import ROUNDS, FirstRounds
 from gossip_hvd.auto.policy import TRIAL
+from gossip_hvd.auto.tuner import Tuner
 from gossip_hvd.engine.saving.state import begin_at
 from gossip_hvd.job.first_lines import tell_first_rounds
 from gossip_hvd.methods import Crossover, LocalSGD, Method
 from gossip_hvd.simulate import Simulation
+
+
+@pytest.fixture(autouse=True)
+def with_the_tuner_of_a_job(monkeypatch):
+    monkeypatch.setattr("gossip_hvd.engine.engine.FixedOptions", Tuner)
 
 
 @pytest.mark.parametrize(

@@ -50,6 +50,7 @@ from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory, memory_for
 from gossip_hvd.torch.core.device.tensor_memory import field_of
 from gossip_hvd.torch.core.device.top_k import DeviceTopK
+from gossip_hvd.torch.core.groups import subgroups
 from gossip_hvd.torch.core.reduction import gradients
 from gossip_hvd.torch.core.reduction.reduction import NodeReduction
 
@@ -560,7 +561,8 @@ def test_a_node_of_gpus_can_also_reduce_tensors_of_the_cpu(
     dist.group.WORLD = SimpleNamespace()  # It tells no timeout.
     dist.get_backend_config = chosen and (lambda: chosen)
     monkeypatch.setattr(torchrun, "dist", dist)
-    monkeypatch.setattr(torchrun, "group_is_node", lambda: False)
+    monkeypatch.setattr(subgroups, "dist", dist)
+    monkeypatch.setattr(subgroups, "group_is_node", lambda: False)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     torchrun.own_set([(0, 1)])
     dist.new_group.assert_called_once_with([0, 1], backend=backend)

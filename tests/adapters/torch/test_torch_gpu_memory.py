@@ -21,6 +21,7 @@ from installed import needs
 from launch import HELPERS, PROGRAMS, ROOT
 from run_commands import RunMachines
 
+from gossip_hvd.anywhere import backend
 from gossip_hvd.buffer import device
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Crossover
@@ -287,9 +288,10 @@ def test_what_cannot_fit_is_refused_and_what_would_is_named(check, monkeypatch):
 
 def test_run_says_what_it_adds_and_does_not_restart_a_refused_program(check, monkeypatch, capfd):
     folder = mock.Mock()
-    monkeypatch.setattr(footprint, "current_run", lambda: folder)
+    monkeypatch.setattr(footprint, "backend", backend.AnywhereBackend)
+    monkeypatch.setattr(backend, "current_run", lambda: folder)
     monkeypatch.setattr("gossip_hvd.anywhere.supervisor.unattached.current_run", lambda: folder)
-    with mock.patch.object(footprint, "tell_at_start") as tell:
+    with mock.patch.object(backend, "tell_at_start") as tell:
         check(gpu=24, host=64)
         check(gpu=None, host=64)
     assert [call.args[1] for call in tell.call_args_list] == [
