@@ -7,7 +7,7 @@ import socket
 import sys
 from typing import Any
 
-from gossip_hvd.tools.info.launch import gpus
+from gossip_hvd.info.launch import gpus
 
 TOO_SMALL = "this example's model is so small that it always trains on the CPU"
 REMEDIES = {

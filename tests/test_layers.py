@@ -33,6 +33,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("tools/info", "costs", "simulate"),
     ("tools/measure", "tools/torch_problems"),
     ("tools",),
+    ("info",),
     ("torch/lightning",),
     ("torch/accelerate", "torch/ddp", "torch/pytorch_lightning", "torch/transformers"),
     ("anywhere",),
@@ -71,7 +72,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("compression", "engine/lr_correction"),
     ("buffer", "topology", "failures"),
     ("seeded_random", "schedules", "__init__"),
-    ("addresses", "host", "minimum_versions", "quantities", "serialization"),
+    ("addresses", "host", "minimum_versions", "quantities", "json_values", "whole_files"),
     ("advice", "errors", "horovod_only", "messages", "profiling"),
     ("output_streams",),
 )
@@ -204,7 +205,7 @@ def test_imports_go_down_only() -> None:
 
 
 def is_of_plug_in(path: Path) -> bool:
-    return path.parts[0] not in ("anywhere", "tools") and unit(path) not in ENTRANCES
+    return path.parts[0] not in ("anywhere", "tools", "info") and unit(path) not in ENTRANCES
 
 
 def test_the_plug_in_imports_neither_anywhere_nor_the_tools() -> None:

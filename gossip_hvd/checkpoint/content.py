@@ -13,14 +13,14 @@ from typing import Any
 
 import numpy as np
 
+from gossip_hvd import json_values
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.checkpoint import tensors
 from gossip_hvd.checkpoint.folder import Reader
+from gossip_hvd.checkpoint.state_tree import tensors_in, unflatten
 from gossip_hvd.checkpoint.tensors import Header, TensorKind
+from gossip_hvd.checkpoint.value_types import COMMON, Kinds
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.serialization import json_values
-from gossip_hvd.serialization.state_tree import tensors_in, unflatten
-from gossip_hvd.serialization.value_types import COMMON, Kinds
 
 LONGEST_TREE = 1 << 16
 """The most bytes of a tree in a header."""

@@ -7,10 +7,10 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossip_hvd.checkpoint.content import Content, Tensor
+from gossip_hvd.checkpoint.state_tree import Changed, flatten
 from gossip_hvd.checkpoint.tensors import TensorKind
+from gossip_hvd.checkpoint.value_types import COMMON, Kinds
 from gossip_hvd.job.agreement import digest_of_array
-from gossip_hvd.serialization.state_tree import Changed, flatten
-from gossip_hvd.serialization.value_types import COMMON, Kinds
 
 
 @dataclass(frozen=True)

@@ -27,6 +27,8 @@ from gossip_hvd.checkpoint.content import Content, Tensor, lay_out, parts, read
 from gossip_hvd.checkpoint.directories import Directory, compare
 from gossip_hvd.checkpoint.folder import Draft, Reader
 from gossip_hvd.checkpoint.manifest import File, Manifest, file_of
+from gossip_hvd.checkpoint.state_tree import unflatten
+from gossip_hvd.checkpoint.value_types import COMMON, Kinds
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.job.agreement import (
     Gatherer,
@@ -34,8 +36,6 @@ from gossip_hvd.job.agreement import (
     gather_values,
     require_success,
 )
-from gossip_hvd.serialization.state_tree import unflatten
-from gossip_hvd.serialization.value_types import COMMON, Kinds
 from gossip_hvd.topology.nodes import Cluster
 
 SAVE, RESTORE = "save_checkpoint", "restore"

@@ -7,9 +7,8 @@ import re
 from dataclasses import dataclass
 from typing import Any
 
-from gossip_hvd import __version__
+from gossip_hvd import __version__, json_values
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.serialization import json_values
 from gossip_hvd.topology.nodes import Cluster
 
 FORMAT = "gossip_hvd checkpoint"

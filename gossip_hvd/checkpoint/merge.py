@@ -26,10 +26,10 @@ from gossip_hvd.checkpoint.content import Tensor, parts, read
 from gossip_hvd.checkpoint.folder import Reader
 from gossip_hvd.checkpoint.job import Found
 from gossip_hvd.checkpoint.means import DIRECTION, TensorMean, mean_of
+from gossip_hvd.checkpoint.state_tree import unflatten
+from gossip_hvd.checkpoint.value_types import COMMON, Kinds
 from gossip_hvd.engine.saving.migration import holds_momentum
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.serialization.state_tree import unflatten
-from gossip_hvd.serialization.value_types import COMMON, Kinds
 
 Keys = tuple[str, ...]
 """The way from the root of a branch to one of its values."""

@@ -21,10 +21,10 @@ from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.pieces import pieces_of
 from gossip_hvd.checkpoint.content import Tensor
 from gossip_hvd.checkpoint.format import Format
+from gossip_hvd.checkpoint.state_tree import flatten, unflatten
 from gossip_hvd.checkpoint.tensors import ITEMSIZE, TensorKind
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job.agreement import digest
-from gossip_hvd.serialization.state_tree import flatten, unflatten
 
 LARGE = 4096
 """A tensor is large if it has at least this number of bytes."""

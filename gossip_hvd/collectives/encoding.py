@@ -18,11 +18,11 @@ from functools import lru_cache
 from struct import Struct
 from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 
+from gossip_hvd import json_values
 from gossip_hvd.collectives.inline import is_small, nbytes
 from gossip_hvd.collectives.joining import Follow, Joined, Notice, StepReport
 from gossip_hvd.collectives.request import KINDS, OPS, REDUCTIONS, Request, Response
 from gossip_hvd.errors import ProtocolError
-from gossip_hvd.serialization import json_values
 
 DTYPES = frozenset(
     ["bool", "bfloat16", "float16", "float32", "float64", "complex64", "complex128"]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from gossip_hvd import messages
 from gossip_hvd.errors import GossipError
-from gossip_hvd.serialization.json_values import parsed
+from gossip_hvd.json_values import parsed
 
 FILES = "members*.jsonl"
 """The file of each rank has its number in place of the star."""

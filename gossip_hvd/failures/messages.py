@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable
 from typing import Any, Protocol
 
 from gossip_hvd import messages
-from gossip_hvd.serialization.json_values import parsed
+from gossip_hvd.json_values import parsed
 
 MOST = 1000
 """Messages that are read at once, at most."""

@@ -18,15 +18,14 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from gossip_hvd import messages
+from gossip_hvd import json_values, messages
 from gossip_hvd.errors import GossipError
 from gossip_hvd.failures.activity import Activity, user_line
 from gossip_hvd.failures.events import Event
 from gossip_hvd.failures.memberships import forget_changes
 from gossip_hvd.failures.redaction import redacted
 from gossip_hvd.failures.waits import current_waits, facts_of
-from gossip_hvd.serialization import json_values
-from gossip_hvd.serialization.whole_files import write_whole
+from gossip_hvd.whole_files import write_whole
 
 FORMAT, VERSION = "gossip_hvd.record", 1
 LARGEST_FILE = 1 << 26

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from gossip_hvd.json_values import entries, finite, items, text, whole
 from gossip_hvd.observe.account import Passage, RoundTaken, StepTaken
-from gossip_hvd.serialization.json_values import entries, finite, items, text, whole
 
 Clock = Callable[[float], float]
 """Makes a time of the file from a time of this machine; see ``clocks.CommonClock.at``."""

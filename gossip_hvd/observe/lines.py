@@ -26,7 +26,7 @@ from typing import Any, TextIO
 
 from gossip_hvd import messages
 from gossip_hvd.errors import GossipError
-from gossip_hvd.serialization.json_values import as_json, entries, parsed, whole
+from gossip_hvd.json_values import as_json, entries, parsed, whole
 
 FORMAT, VERSION = "gossip_hvd.run", 1
 

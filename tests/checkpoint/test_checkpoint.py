@@ -26,9 +26,9 @@ from gossip_hvd.checkpoint.content import Content, Tensor
 from gossip_hvd.checkpoint.folder import name_of
 from gossip_hvd.checkpoint.job import Party, newest, save, state_of
 from gossip_hvd.checkpoint.manifest import Manifest
+from gossip_hvd.checkpoint.state_tree import flatten, unflatten
 from gossip_hvd.checkpoint.tensors import TensorKind
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.serialization.state_tree import flatten, unflatten
 from gossip_hvd.topology.nodes import Cluster
 
 NODE = "node0000.safetensors"

@@ -20,8 +20,8 @@ from gossip_hvd.checkpoint.directories import Directory, compare, located
 from gossip_hvd.checkpoint.format import Format
 from gossip_hvd.checkpoint.job import Found, newest, save, state_of
 from gossip_hvd.checkpoint.merge import Merge
+from gossip_hvd.checkpoint.value_types import exactly
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.serialization.value_types import exactly
 from gossip_hvd.topology.nodes import Cluster
 
 DTYPES = {"BOOL": "bool", "I8": "int8", "I64": "int64", "F64": "float64", "C128": "complex128"}

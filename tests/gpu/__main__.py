@@ -12,7 +12,7 @@ from pathlib import Path
 
 import torch
 
-from gossip_hvd.tools.info.launch import gpus
+from gossip_hvd.info.launch import gpus
 from gossip_hvd.transport.mpi.implementations import MPIRUN
 from gpu import settings
 from gpu.table import Table

@@ -13,10 +13,10 @@ import mpi4py
 import pytest
 
 from gossip_hvd.cli import main
+from gossip_hvd.info.launch import gpus, launch_lines
 from gossip_hvd.tools.info import check as checks
 from gossip_hvd.tools.info import report as reports
 from gossip_hvd.tools.info.check import Finding, check, summary
-from gossip_hvd.tools.info.launch import gpus, launch_lines
 from gossip_hvd.transport.mpi.implementations import SUPPORTED
 
 

@@ -23,9 +23,9 @@ import torch
 from repeats import half
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.checkpoint.state_tree import flatten
 from gossip_hvd.job import session
 from gossip_hvd.methods import METHODS
-from gossip_hvd.serialization.state_tree import flatten
 from gossip_hvd.torch.core.operations.values import KINDS, TENSORS
 
 STEPS = 4

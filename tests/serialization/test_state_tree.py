@@ -20,10 +20,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from repeats import repeats
 
+from gossip_hvd import json_values
+from gossip_hvd.checkpoint.state_tree import DEEPEST, flatten, tensors_in, unflatten
+from gossip_hvd.checkpoint.value_types import COMMON
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.serialization import json_values
-from gossip_hvd.serialization.state_tree import DEEPEST, flatten, tensors_in, unflatten
-from gossip_hvd.serialization.value_types import COMMON
 
 
 class Phase(Enum):

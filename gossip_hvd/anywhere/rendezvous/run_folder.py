@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from gossip_hvd.serialization.whole_files import write_whole
 from gossip_hvd.settings import setting
+from gossip_hvd.whole_files import write_whole
 
 NAME_PREFIX = "gossip_hvd-run-"
 

@@ -23,9 +23,9 @@ from gossip_hvd.anywhere.sockets.channel import Address, Endpoint
 from gossip_hvd.anywhere.sockets.secret import new_secret
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.environment import slurm_tasks_meet
-from gossip_hvd.serialization.whole_files import write_whole
 from gossip_hvd.settings import PREFIX, SHORTEST_SECRET, given, setting
 from gossip_hvd.transport.interfaces import address_towards
+from gossip_hvd.whole_files import write_whole
 
 PROBE_TIMEOUT = 2.0
 """Seconds in which a machine that waits at the meeting address accepts a connection."""

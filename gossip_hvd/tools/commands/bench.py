@@ -13,9 +13,9 @@ from gossip_hvd.anywhere.rendezvous.launching.attended import Attended
 from gossip_hvd.anywhere.rendezvous.launching.hosts import for_one_machine
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.agreement import require_agreement
+from gossip_hvd.json_values import as_json
 from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.quantities import counted, figure, in_words
-from gossip_hvd.serialization.json_values import as_json
 from gossip_hvd.settings import PREFIX, refuse_unknown, setting
 from gossip_hvd.tools.bare_job import bare_job, launched
 from gossip_hvd.tools.commands.arguments import (

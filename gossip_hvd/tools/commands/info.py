@@ -7,13 +7,13 @@ import dataclasses
 import time
 from collections.abc import Iterator
 
+from gossip_hvd.info.launch import nodes_of, this_machine
+from gossip_hvd.json_values import as_json
 from gossip_hvd.minimum_versions import too_old
-from gossip_hvd.serialization.json_values import as_json
 from gossip_hvd.settings import refuse_unknown
 from gossip_hvd.tools.bare_job import bare_job, launched
 from gossip_hvd.tools.commands.arguments import PROCESSES, whole
 from gossip_hvd.tools.info.check import Finding, check, summary
-from gossip_hvd.tools.info.launch import nodes_of, this_machine
 from gossip_hvd.tools.info.report import as_text as report_text
 from gossip_hvd.tools.info.report import mpi_settings, report
 

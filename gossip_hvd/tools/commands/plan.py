@@ -14,6 +14,7 @@ from gossip_hvd.auto.choices import NODE_LOSS
 from gossip_hvd.auto.steps_needed import OptimizerKind
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.collector import collector_paused
+from gossip_hvd.json_values import as_json
 from gossip_hvd.methods import METHODS, Method, Sparse, method_of
 from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.quantities import (
@@ -25,7 +26,6 @@ from gossip_hvd.quantities import (
     read_ratio,
     seconds,
 )
-from gossip_hvd.serialization.json_values import as_json
 from gossip_hvd.settings import refuse_unknown
 from gossip_hvd.tools.commands import sites
 from gossip_hvd.tools.commands.arguments import (

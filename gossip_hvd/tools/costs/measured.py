@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from gossip_hvd import json_values
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.serialization import json_values
 from gossip_hvd.tools.costs.job import NODES, RANKS
 from gossip_hvd.tools.costs.speeds import Speeds
 

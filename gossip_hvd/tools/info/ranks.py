@@ -14,8 +14,8 @@ from typing import Any
 
 import psutil
 
+from gossip_hvd.info.launch import gpus
 from gossip_hvd.tools.info.gpu_check import check_gpu, select_gpu
-from gossip_hvd.tools.info.launch import gpus
 from gossip_hvd.transport import mpi
 from gossip_hvd.transport.mpi.implementations import LIBRARY, SUPPORTED, library_name
 

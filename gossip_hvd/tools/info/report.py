@@ -18,10 +18,10 @@ from typing import Any
 from gossip_hvd import __version__
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.failures.redaction import HIDDEN, redacted
+from gossip_hvd.info.launch import launch_lines
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.recipes import AUTO, BASELINE
 from gossip_hvd.settings import PREFIX, VARIABLES, given, setting, stall_limits
-from gossip_hvd.tools.info.launch import launch_lines
 from gossip_hvd.transport.mpi.tuning import settings as tuned
 
 PACKAGES = (

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 
 from gossip_hvd.failures.redaction import redacted
+from gossip_hvd.json_values import entries, finite, items, text, whole
 from gossip_hvd.observe.account import RoundTaken, StepTaken
 from gossip_hvd.observe.command import redacted_again
 from gossip_hvd.observe.consensus import Estimate
 from gossip_hvd.observe.entries import round_of, step_of
 from gossip_hvd.observe.lines import RunError, path_of, read_lines
-from gossip_hvd.serialization.json_values import entries, finite, items, text, whole
 
 
 @dataclass(frozen=True)

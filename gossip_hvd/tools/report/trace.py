@@ -16,9 +16,9 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from gossip_hvd.json_values import entries, finite
 from gossip_hvd.observe.account import NODE
 from gossip_hvd.observe.lines import RunError
-from gossip_hvd.serialization.json_values import entries, finite
 from gossip_hvd.tools.report.pairs import Sent, messages
 from gossip_hvd.tools.report.run import RankRun, Run
 

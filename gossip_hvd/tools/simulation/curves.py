@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.serialization.json_values import as_json
+from gossip_hvd.json_values import as_json
 from gossip_hvd.tools.simulation.study import Point
 
 OF_CLIPPING = ("clipped", "predicted")

@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import torch
 
+from gossip_hvd.checkpoint.state_tree import flatten, unflatten
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.serialization.state_tree import flatten, unflatten
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.operations.handles import begin, synchronize
 from gossip_hvd.torch.core.operations.pieces import batches_to_transfer, pieces

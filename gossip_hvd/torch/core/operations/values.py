@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from gossip_hvd.checkpoint.value_types import COMMON, Kind, Kinds, exactly
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.serialization.value_types import COMMON, Kind, Kinds, exactly
 
 TENSORS = (torch.Tensor,)
 """The types that are stored as tensors. A ``Parameter`` is converted first, see ``KINDS``."""

@@ -13,9 +13,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from gossip_hvd import json_values
+from gossip_hvd.checkpoint.value_types import COMMON, Kind, Kinds
 from gossip_hvd.errors import CheckpointError
-from gossip_hvd.serialization import json_values
-from gossip_hvd.serialization.value_types import COMMON, Kind, Kinds
 
 DEEPEST = 64
 """The most levels of nesting; real state has about five."""

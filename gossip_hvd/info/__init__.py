@@ -1,0 +1,1 @@
+"""What has the launcher given this job? The examples and ``gossip_hvd info`` ask that."""
