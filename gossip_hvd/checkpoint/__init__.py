@@ -3,7 +3,7 @@
     directory/checkpoint-000007/manifest.json            names all files, their sizes and digests
     directory/checkpoint-000007/node0000.safetensors     the state of all ranks of node 0
 
-``serialization.state_tree`` converts nested state to JSON and tensors. ``tensors`` is the format of
+``state_tree`` converts nested state to JSON and tensors. ``tensors`` is the format of
 a file, ``content`` says where a rank's state lies in it, and ``manifest`` lists the files.
 ``folder`` reads and writes them on one rank, ``job`` on all ranks together, whose ``directories``
 must fit; ``together`` begins again if a node is lost meanwhile. ``merge`` makes one state for a job
