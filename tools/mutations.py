@@ -145,8 +145,8 @@ FAULTS = {
     ),
     "fit-ends-without-a-merge": Fault(
         "tensorflow/keras/callbacks/replicas.py",
-        "if self.merge is not None and session.current().world.size > 1:",
-        "if self.merge is not None and session.current().world.size > 99:",
+        'if self.merge not in ("auto", None) and session.current().world.size > 1:',
+        'if self.merge not in ("auto", None) and session.current().world.size > 99:',
         "adapters/tensorflow/test_keras_callbacks.py",
     ),
     "restore-keeps-only-the-round": Fault(
@@ -300,13 +300,13 @@ FAULTS = {
         "auto/policy.py",
         "if _has_won(tried, state, estimates) and _may_keep",
         "if _may_keep",
-        "tuning/test_policy.py engine/test_auto_method.py",
+        "auto/test_policy.py engine/test_auto_method.py",
     ),
     "findings-are-not-obeyed": Fault(
         "auto/policy.py",
         "state = _obey_evidence(state, review, estimates)",
         "pass",
-        "tuning/test_policy.py engine/test_auto_method.py",
+        "auto/test_policy.py engine/test_auto_method.py",
     ),
     "alarm-is-not-heard": Fault(
         "auto/tuner.py",

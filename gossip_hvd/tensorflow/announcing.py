@@ -28,7 +28,7 @@ def announce(
 ) -> None:
     """Count a step that needs other ranks, now or whenever the graph has these gradients."""
     model, framework = training.model, training.framework
-    exchanges = training.active and model.method.needs.exchanges
+    exchanges = training.active and model.base_method.needs.exchanges
     if training.how.process_set is None and not exchanges:
         return
     pairs = zip(variables, gradients, strict=False)

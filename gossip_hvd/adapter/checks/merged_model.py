@@ -47,7 +47,7 @@ def checking_merge(model: Model, *, exact: bool) -> Iterator[None]:
         yield
     current = model.session
     position = current.node_ranks.index(current.world.rank)
-    if current.own_job and model.method.needs.exchanges and (model.sharded or not position):
+    if current.own_job and model.base_method.needs.exchanges and (model.sharded or not position):
         place = f"shard {position} of {len(current.node_ranks)}" if model.sharded else ""
         for adapter in running():
             if adapter.model is model:
@@ -58,7 +58,12 @@ def checking_merge(model: Model, *, exact: bool) -> Iterator[None]:
 @contextmanager
 def _checking_constraints(model: Model, *, exact: bool) -> Iterator[None]:
     """Compare the replicas before a merge with the model after it."""
-    if exact or model.ended or not model.method.needs.shared or model.session.roster.stays_alone:
+    if (
+        exact
+        or model.ended
+        or not model.base_method.needs.shared
+        or model.session.roster.stays_alone
+    ):
         yield
         return
     engine, replica = model.engine, _sample(model)

@@ -13,7 +13,7 @@ HABIT = 3
 class SurplusRounds(Check):
     """Counts on rank 0 the reductions between two steps."""
 
-    topic, may_rest = "surplus rounds", True
+    topic = "surplus rounds"
     _rounds = _in_a_row = 0
 
     def start(self) -> bool:  # noqa: D102

@@ -7,7 +7,7 @@
 - ``job_search.py`` looks for the job that this machine has lost.
 - ``signals.py`` receives the signals, and tells which of them the program has not received itself.
 - ``injection.py`` prepares the environment in which each Python of the command runs ``startup.py``.
-- ``startup.py`` waits for the import of a framework, and then calls ``torch/trainers/automatic/``.
+- ``startup.py`` waits for the import of a framework, and then calls ``trainers/automatic/``.
 - ``keras_programs.py`` stops a Keras program that would train alone.
 - ``display.py`` turns the job's status into a table, and its totals into the last line.
 

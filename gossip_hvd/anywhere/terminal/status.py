@@ -117,7 +117,7 @@ class JobStatus:
         """Count the steps and bytes of one more model; a requested stop also ends its training."""
         self._models = weakref.WeakSet([*self._models, model])  # Another thread reads the set.
         self._has_requested_stop = False
-        self._exchanges = self._exchanges and model.method.needs.exchanges
+        self._exchanges = self._exchanges and model.base_method.needs.exchanges
         self._totals.begin_training()
 
     def count_step(self, model: int) -> None:

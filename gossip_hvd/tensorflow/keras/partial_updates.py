@@ -18,7 +18,7 @@ def check_update(
     training: VariablesTraining, gradients: Sequence[Any], variables: Sequence[Any]
 ) -> None:
     """Warn if this update and the last one have no variable in common; a trace counts as one."""
-    if not (training.active and training.model.method.needs.exchanges):
+    if not (training.active and training.model.base_method.needs.exchanges):
         return
     pairs = zip(gradients, variables, strict=False)  # Keras reports lists of different lengths.
     updated = {training.framework.key(v) for gradient, v in pairs if gradient is not None}

@@ -43,7 +43,7 @@ _lengths: weakref.WeakKeyDictionary[Reports, _Lengths] = weakref.WeakKeyDictiona
 def report_length(training: VariablesTraining, begun: int, steps: int) -> None:
     """Tell rank 0 how many steps an epoch has, in the ``fit`` that begins after step ``begun``."""
     model, reports = training.model, training.model.session.reports
-    if reports is None or not (model.method.needs.exchanges or training.how.process_set):
+    if reports is None or not (model.base_method.needs.exchanges or training.how.process_set):
         return
     if reports not in _lengths:
         _lengths[reports] = _Lengths(reports)

@@ -18,9 +18,19 @@ from gossip_hvd.torch import ddp
 
 PACKAGE = Path(gossip_hvd.__file__).parent
 REACHED = (
-    *("adapter/", "checkpoint/", "collectives/", "elastic/", "engine/", "failures/", "job/"),
-    *("methods/", "observe/", "rendezvous/", "topology/", "transport/"),
-    *("torch/core/", "torch/ddp/", "torch/trainers/"),
+    *("adapter/", "checkpoint/", "collectives/", "engine/", "failures/", "job/"),
+    *("methods/", "observe/", "topology/", "transport/", "torch/core/"),
+    *(
+        "auto/guards/",
+        "auto/sampling/",
+        "auto/gossip_permit.py",
+        "auto/tuner.py",
+        "auto/announcer.py",
+    ),
+    *(
+        f"anywhere/{part}/"
+        for part in ("data", "ddp", "elastic", "rendezvous", "sockets", "trainers")
+    ),
 )
 ONLY_WITH_HOROVOD = (
     *("adapter/elastic.py", "adapter/variables", "methods/support.py"),
@@ -56,6 +66,7 @@ def strings_under_attach(node: ast.AST) -> Iterator[str]:
 def messages() -> list[tuple[str, str]]:
     """File and text of every string in the modules that a job under ``attach`` runs."""
     files = {f"{path.relative_to(PACKAGE)}": path for path in PACKAGE.rglob("*.py")}
+    assert all(any(name.startswith(part) for name in files) for part in REACHED)
     return [
         (name, text)
         for name, path in files.items()

@@ -24,7 +24,7 @@ from gossip_hvd.auto import policy
 from gossip_hvd.auto.candidates import HostLibrary
 from gossip_hvd.auto.step_times.round_timer import RoundTimer
 from gossip_hvd.buffer.device import Event
-from gossip_hvd.errors import ConfigError
+from gossip_hvd.errors import ConfigError, NotFiniteError
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.reduction import host_library
@@ -372,13 +372,36 @@ def test_one_timeline_has_the_gradients_and_the_scripts_operations(me: Rank) -> 
     assert "a_metric" in path.read_text()
 
 
+def settled(state, review):
+    brief = review.steps._replace(step=1e-3, compute=1e-3)
+    usual = replace(state, usual=brief, timings={state.present: brief})
+    return replace(usual, is_first_look=False, rounds_to_review=20)
+
+
+@on_ranks([Job(2)])
+def test_checks_that_rest_still_count_every_pass_and_find_infinite_weights(me: Rank) -> None:
+    with mock.patch.object(policy, "update", side_effect=settled):
+        run, empty = Run(me), []
+
+        def step(passes):
+            run.optimizer.zero_grad()
+            for _ in range(passes):
+                run.model(1, me.rank).backward()
+                empty.append(run.gossip._model.had_empty_round)
+            run.optimizer.step()
+
+        with warned(me, "backward_passes_per_step=10"):
+            for _ in range(3):
+                step(10)
+        assert sum(empty[20:]) >= 5, empty
+        run.model.layers[0].bias.data.fill_(torch.inf)
+        with pytest.raises(NotFiniteError):
+            for _ in range(33):
+                step(1)
+
+
 @on_ranks([Job(2), UNEQUAL])
 def test_short_steps_of_a_settled_job_only_count_their_rounds(me: Rank) -> None:
-    def settled(state, review):
-        brief = review.steps._replace(step=1e-3, compute=1e-3)
-        usual = replace(state, usual=brief, timings={state.present: brief})
-        return replace(usual, is_first_look=False, rounds_to_review=20)
-
     with mock.patch.object(policy, "update", side_effect=settled) as update:
         run, empty = Run(me), []
         for _ in range(45):

@@ -22,7 +22,7 @@ def announce_additions(options: Mapping[str, Any]) -> None:
     """Print the line about the method and its memory; call it when the first step has ended."""
     others = {name: value for name, value in options.items() if name != "same_batch"}
     is_default = names_no_exchange(options)
-    if is_default and any(one.model.method.needs.shared for one in running()):
+    if is_default and any(one.model.base_method.needs.shared for one in running()):
         added = "the sparse recipe, whose compression follows the link"
     elif "recipe" in others:
         added = f"the {others.pop('recipe')} recipe"

@@ -37,13 +37,13 @@ class ResumedOptimizer(FirstStep):
 
     def look(self) -> None:  # noqa: D102
         model = self.seen.model
-        begins = model.method.phased and not model.engine.alone and model.engine.number == 0
+        begins = model.base_method.phased and not model.engine.alone and model.engine.number == 0
         if begins and (steps := self.seen.optimizer.steps_taken()) is not None:
             messages.warn(
                 self.topic,
                 f"this optimizer has taken {steps or 'some'} steps before, and method "
-                f"{model.method.name!r}, whose rounds follow a schedule, begins at round 0 again. "
-                "Save and load optimizer.gossip.state_dict() on every rank too, or use "
+                f"{model.base_method.name!r}, whose rounds follow a schedule, begins at round 0 "
+                "again. Save and load optimizer.gossip.state_dict() on every rank too, or use "
                 f"{name_of('hvd.save_checkpoint')} and {name_of('hvd.restore')}; or call "
                 f"optimizer.gossip.begin_at({steps or 'round'}) on all ranks after the broadcasts.",
                 where="rank_0",
