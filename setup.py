@@ -100,6 +100,11 @@ class BuildLoops(build_ext):
 class WheelForEveryPython(bdist_wheel):
     """Tags the wheel with its platform only, since the library does not depend on Python."""
 
+    def run(self) -> None:
+        """Build the wheel without the modules of earlier builds, which setuptools would keep."""
+        shutil.rmtree(Path(self.get_finalized_command("build").build_lib), ignore_errors=True)
+        super().run()
+
     def get_tag(self) -> tuple[str, str, str]:
         """The tags for Python, its binary interface and the platform."""
         return "py3", "none", super().get_tag()[2]

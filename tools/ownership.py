@@ -24,7 +24,7 @@ ENVIRONMENTS = ("build/matrix", "build/bundle")
 
 BUILT = (
     *ENVIRONMENTS,
-    *("build/lib", "build/bdist.*", "build/gpu", "build/peers"),
+    *("build/lib", "build/lib.*", "build/bdist.*", "build/gpu", "build/peers"),
     *("build/docs-env", "build/site", "build/ucx-env", "build/ucx-env.log"),
     *("dist/gossip_hvd-*", "gossip_hvd.egg-info", "gossip_hvd/buffer/loops-*"),
 )
