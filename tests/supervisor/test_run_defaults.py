@@ -41,8 +41,8 @@ class Job:
         b.process.send_signal(signal.SIGINT)
         a.wait_for("waits until the lost machine is started again")
         a.process.send_signal(signal.SIGINT)
-        for one in (a, b):
-            one.ends(well=False)
+        a.ends(well=False)
+        assert "saving after this step" in b.ends(well=False).text
 
     def refusal(self, *arguments, **options):
         before = self.numbers("trained")

@@ -95,7 +95,7 @@ class JobStatus:
         self._has_requested_stop = False
         self._has_requested_leave = False
         self._logged_speedup: float | None = None
-        self._has_trained = False
+        self._has_trained = self._can_save = False
         self._step_seconds_alone: float | None = None
 
         task = folder.read(TASK) or {}
@@ -122,6 +122,8 @@ class JobStatus:
 
     def count_step(self, model: int) -> None:
         """Note that the gradients of a step of this model are complete."""
+        if self._is_first and self._can_save != bool(self._session.terminator.callbacks):
+            self._write_status()  # Until ``run`` knows that, Ctrl-C ends the program unsaved.
         weight = sample_weight_of(self._session)
         if self._same_batch and not (weight.same_batch or weight.wants_same_batch):
             self._same_batch = False
@@ -281,19 +283,19 @@ class JobStatus:
         reports = [machine, *(one for rank, one in self._of_machines.items() if rank in others)]
         known = {one["data_rank"] for one in self._of_machines.values()}
         self.latest = job_status(reports, known)
-        about_process = {
-            "time": time.time(),
-            "pid": os.getpid(),
-            "can_save": bool(self._session.terminator.callbacks),
-        }
-        with suppress(OSError):  # A full disk must not end the training.
-            self._folder.write(STATUS, self.latest | about_process)
+        self._write_status()
         self.write_totals()
         if len(reports) == len(self._session.terminator.nodes()):  # All have reported.
             if alone := step_seconds_alone(reports):
                 self._step_seconds_alone = alone
                 self._is_upper_bound |= not self.latest["is_measured"]
             self._lines.show_if_due(self.latest, mine["step"], now)
+
+    def _write_status(self) -> None:
+        with self._writing, suppress(OSError):  # A full disk must not end the training.
+            self._can_save = bool(self._session.terminator.callbacks)
+            about_process = {"time": time.time(), "pid": os.getpid(), "can_save": self._can_save}
+            self._folder.write(STATUS, self.latest | about_process)
 
     def _own_report(self, now: float) -> Json:
         sent = sum(model.counters[1] for model in self._models)
