@@ -474,3 +474,8 @@ def refuse_unknown(environ: Mapping[str, str] | None = None) -> None:
             continue
         if key.startswith(PREFIX) and key[len(PREFIX) :] not in VARIABLES:
             raise unknown("environment variable", key, [PREFIX + name for name in VARIABLES])
+
+
+def is_under_run() -> bool:
+    """Return whether ``gossip_hvd run`` has started this program."""
+    return setting("RUN_DIR") is not None

@@ -104,9 +104,7 @@ class _Hook:
                 say_fatal("" if issubclass(kind, KeyboardInterrupt) else f"\n{lines}")
             else:
                 say_fatal(f"\ngossip_hvd: rank {self.rank} raised; {self.what} ends.\n{lines}")
-            with suppress(
-                AttributeError
-            ):  # ``anywhere/supervisor/startup.py`` must not print it again.
+            with suppress(AttributeError):  # ``supervisor/startup.py`` must not print it again.
                 error._gossip_hvd_printed = True  # type: ignore[union-attr]
             why = traceback.format_exception_only(kind, error)[-1].strip()
             if self.before is not sys.__excepthook__:

@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.connecting import connect_ranks, new_watchdog
 from gossip_hvd.job.context import Session
-from gossip_hvd.settings import setting
+from gossip_hvd.settings import is_under_run, setting
 
 ANYWHERE = "gossip_hvd.anywhere.backend"
 
@@ -48,7 +48,7 @@ class Backend:
 
 def backend(on_node_loss: str = "abort") -> Backend:
     """Return the backend of this process."""
-    if setting("MEET") or setting("RUN_DIR") or on_node_loss == "continue":
+    if setting("MEET") or is_under_run() or on_node_loss == "continue":
         found: Backend = import_module(ANYWHERE).AnywhereBackend()
         return found
     return Backend()

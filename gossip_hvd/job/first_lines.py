@@ -8,7 +8,7 @@ from gossip_hvd import messages
 from gossip_hvd.advice import either, name_of
 from gossip_hvd.methods.plan import plain_name
 from gossip_hvd.methods.recipes import AUTO, BASELINE
-from gossip_hvd.settings import setting
+from gossip_hvd.settings import is_under_run
 
 TIMING_EFFECTS = {
     "blocking": "Steps wait for each exchange",
@@ -73,7 +73,7 @@ class Start(NamedTuple):
 
     def announce(self, nodes: int) -> None:
         """Name method and timing on rank 0, for the job's first optimizer on several nodes."""
-        if nodes == 1 or setting("RUN_DIR"):  # ``run`` names the method itself.
+        if nodes == 1 or is_under_run():  # ``run`` names the method itself.
             return
         how = CHOICE_EFFECTS.get(self.method) or TIMING_EFFECTS[plain_name(self.timing)]
         method = "" if self.method == "default" else f" with method {self.method!r}"
@@ -88,5 +88,5 @@ class Start(NamedTuple):
 
 def tell_first_rounds(sentence: str) -> None:
     """Tell on rank 0 how the first rounds of the job's first model went."""
-    if not setting("RUN_DIR"):  # ``run`` has its status line.
+    if not is_under_run():  # ``run`` has its status line.
         messages.inform("first rounds", sentence, where="rank_0", once=True)

@@ -30,6 +30,7 @@ from gossip_hvd.observe.observation import Wanted
 from gossip_hvd.output_streams import say_fatal
 from gossip_hvd.settings import (
     LOSSES,
+    is_under_run,
     on_node_loss_setting,
     refuse_unknown,
     setting,
@@ -292,7 +293,7 @@ def _shutdown_at_exit() -> None:
     try:
         shutdown()
     except ModelsDifferError as error:
-        if setting("RUN_DIR"):  # After a failure, ``run`` would train the program once more.
+        if is_under_run():  # After a failure, ``run`` would train the program once more.
             say_fatal(f"gossip_hvd: {error}\n")
             return
         # No job is left to abort, and Python gives an exit handler no say in the exit code.

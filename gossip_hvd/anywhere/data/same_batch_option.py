@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from gossip_hvd.anywhere.rendezvous.run_folder import current_run, current_task
+from gossip_hvd.anywhere.rendezvous.run_folder import current_task
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.batches.step_division import NAME
-
-
-def is_under_run() -> bool:
-    """Whether ``gossip_hvd run`` has started this program."""
-    return current_run() is not None
 
 
 def wants_same_batch(option: bool | None) -> bool:

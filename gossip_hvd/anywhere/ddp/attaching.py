@@ -18,7 +18,7 @@ from gossip_hvd.adapter.options import choose, for_same_batch, recipe_from_envir
 from gossip_hvd.adapter.registry import collect_dropped_models, everywhere, running
 from gossip_hvd.advice import advise_for_run
 from gossip_hvd.anywhere.data.batch_norms import BatchNorms
-from gossip_hvd.anywhere.data.same_batch_option import is_under_run, wants_same_batch
+from gossip_hvd.anywhere.data.same_batch_option import wants_same_batch
 from gossip_hvd.anywhere.ddp import torchrun
 from gossip_hvd.anywhere.ddp.equal_data import EqualDataCheck
 from gossip_hvd.anywhere.ddp.first_weights import FirstWeights
@@ -34,7 +34,7 @@ from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.job.context import HostRanks
 from gossip_hvd.job.horovod import counterparts
 from gossip_hvd.methods import Method
-from gossip_hvd.settings import setting
+from gossip_hvd.settings import is_under_run, setting
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.core.hooks.compiler import keep_compiler_out
 from gossip_hvd.torch.core.model import averaging, checkpoint

@@ -34,7 +34,7 @@ from gossip_hvd.errors import ConfigError, NodeLostError, OperationError
 from gossip_hvd.failures.memberships import Change, write_change
 from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import current_waits
-from gossip_hvd.settings import setting, shared_settings
+from gossip_hvd.settings import is_under_run, setting, shared_settings
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import FAR
 from gossip_hvd.transport.world import SHUTDOWN, Part, World
@@ -193,9 +193,7 @@ def _report(previous: View, view: View, addresses: Mapping[int, Endpoint]) -> No
         )
         sentences[-1] += f"; its address was {where}."
     sentences.append(either(horovod="hvd.rank() now numbers the job's ranks from 0.", attach=""))
-    if not setting(
-        "RUN_DIR"
-    ):  # Under ``run``, ``anywhere/terminal/status.py`` tells every machine.
+    if not is_under_run():  # There ``terminal/status.py`` tells every machine.
         messages.show(" ".join(sentences).rstrip())
     if folder := setting("RECORD_DIR"):
         write_change(Path(folder), min(view.ranks), change)

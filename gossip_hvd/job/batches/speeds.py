@@ -20,7 +20,7 @@ from gossip_hvd.job.agreement import ADVICE, gather_values
 from gossip_hvd.job.batches.sample_weight import DECLARED, Position, sample_weight_of
 from gossip_hvd.job.batches.shares import Batching, Division, balanced
 from gossip_hvd.job.batches.step_division import NAME
-from gossip_hvd.settings import setting
+from gossip_hvd.settings import is_under_run, setting
 
 AUTO = "auto"
 """As a speed: it is to be measured."""
@@ -172,7 +172,7 @@ def agree_on_division(
     mistake = mistake_in(limit, speed)
     own: dict[str, Any] = {} if mistake else {"limit": [*map(int, limit)], "resumed": resumed}
     own["speed"] = float(speed) if speed and is_speed(speed) else None if speed is None else AUTO
-    own["under run"] = bool(setting("RUN_DIR"))
+    own["under run"] = is_under_run()
     common = {"the length of the data set": length, "drop_last": bool(drop_last), **common}
     every = gather_settings(what, common, own, mistake)
     limits = tuple(Batching(*one["limit"]) for one in every)

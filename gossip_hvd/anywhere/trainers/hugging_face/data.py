@@ -23,7 +23,6 @@ from gossip_hvd.anywhere.data.batch_sampler import DividedBatchSampler
 from gossip_hvd.anywhere.data.fingerprint import Fingerprint, fingerprint_of, is_shared
 from gossip_hvd.anywhere.data.overlap import check_overlap
 from gossip_hvd.anywhere.data.row_sample import Reading
-from gossip_hvd.anywhere.data.same_batch_option import is_under_run
 from gossip_hvd.anywhere.data.streams import are_streams_equal
 from gossip_hvd.anywhere.terminal import screen
 from gossip_hvd.anywhere.trainers.hugging_face.speeds import TrainerBatching
@@ -33,7 +32,7 @@ from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.job.batches.shares import Batching, LossMean
 from gossip_hvd.job.batches.speeds import agree_on_division, declare_samples
 from gossip_hvd.job.batches.step_division import NAME, describe_grown_batch
-from gossip_hvd.settings import setting
+from gossip_hvd.settings import is_under_run, setting
 from gossip_hvd.torch.core.data.epochs import PartOfEpoch
 
 PLAIN_SAMPLERS = (

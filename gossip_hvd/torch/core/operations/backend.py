@@ -124,10 +124,9 @@ def watched(handle: Any, facts: Callable[[], Facts]) -> Any:
         handle: a ``Pending``, or the backend's.
         facts: says who waits for whom; the watchdog's thread calls it if the wait gets long.
     """
-    if isinstance(handle, Pending):
-        return handle.synchronize()
-    wait_until_done(handle, facts)
-    return horovod.synchronize(handle)
+    if not isinstance(handle, Pending):
+        wait_until_done(handle, facts)
+    return result_of(handle)
 
 
 def wait_until_done(handle: Any, facts: Callable[[], Facts], spin: float = SPIN) -> None:

@@ -137,7 +137,7 @@ class DdpReduction(NodeReduction):
         if not self.options.find_unused_parameters:
             super()._reduce()
             return
-        members = [*self._parameters]
+        members = self._parameters
         mine = [p.grad is not None and not self._following for p in members]  # Zeros are unused.
         used = torch.tensor(mine, dtype=torch.int32, device="cpu")
         model, name = self._model, f"{self._reducers.prefix}.used"
