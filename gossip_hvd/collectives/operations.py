@@ -44,7 +44,7 @@ from gossip_hvd.collectives.executor import Asked, Executor
 from gossip_hvd.collectives.inline import is_small, packed
 from gossip_hvd.collectives.joining import Joined, Notice, StepCounter, StepReport
 from gossip_hvd.collectives.named import Handle, NamedOperations, Place, Requests
-from gossip_hvd.collectives.request import Request, Response
+from gossip_hvd.collectives.request import NAME_IN_USE, Request, Response
 from gossip_hvd.errors import OperationError
 from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.exits import end_with
@@ -120,11 +120,7 @@ class Operations(NamedOperations):
             if kind == "shutdown":
                 self._leaving = handle
             if key in self._asked:
-                raise OperationError(
-                    f"Requested to {kind} a tensor with the same name as another tensor that is "
-                    f"currently being processed: {name!r}. If you want to request another "
-                    "tensor, use a different tensor name."
-                )
+                raise OperationError(NAME_IN_USE.format(kind=kind, name=name))
             self._asked[key] = asked
             if kind in ("join", "shutdown"):  # From now on this rank takes part without requests.
                 self._watch.activity.operations = ()

@@ -32,6 +32,11 @@ OPS = ("sum", "average", "min", "max", "product")
 HOROVOD_REFUSAL = re.compile(r"Mismatched |not supported with Join")
 """Matches the errors that Horovod's coordinator sends to all ranks of an operation."""
 
+NAME_IN_USE = (
+    "Requested to {kind} a tensor with the same name as another tensor that is currently being "
+    "processed: {name!r}. If you want to request another tensor, use a different tensor name."
+)
+
 Shape = tuple[int, ...]
 
 

@@ -363,15 +363,17 @@ def test_means_of_whole_numbers_lose_their_fraction(me: Rank) -> None:
 
 @on_ranks([Job(2, "node"), Job(4, "node", 2), Job(4, "world", 2)])
 def test_arguments_that_horovod_refuses_with_a_value_error(me: Rank) -> None:
-    if me.rank == 0:
-        first = hvd.allreduce_async(torch.ones(1), name="twice")
-        with pytest.raises(ValueError, match="same name"):
-            hvd.allreduce_async(torch.ones(1), name="twice")
-        me.settle()
-    else:
-        me.settle()
-        first = hvd.allreduce_async(torch.ones(1), name="twice")
-    assert hvd.synchronize(first).item() == 1.0
+    for begin, rows in ((hvd.allreduce_async, 1), (hvd.allgather_async, me.size)):
+        if me.rank == 0:
+            first = begin(torch.ones(1), name="twice")
+            with pytest.raises(ValueError, match="same name"):
+                begin(torch.ones(1), name="twice")
+            me.settle()
+        else:
+            me.settle()
+            first = begin(torch.ones(1), name="twice")
+        assert hvd.synchronize(first).tolist() == [1.0] * rows
+        assert hvd.synchronize(begin(torch.ones(1), name="twice")).tolist() == [1.0] * rows
     ones = torch.ones(me.size, dtype=torch.int32)
     for tensor, splits in (
         (torch.ones(me.size + 1), None),

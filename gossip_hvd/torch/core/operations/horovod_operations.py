@@ -19,7 +19,7 @@ from horovod.common.exceptions import HorovodInternalError
 
 from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.named import Place
-from gossip_hvd.collectives.request import HOROVOD_REFUSAL
+from gossip_hvd.collectives.request import HOROVOD_REFUSAL, NAME_IN_USE
 from gossip_hvd.failures.waits import Facts, while_waiting
 from gossip_hvd.job import session
 from gossip_hvd.job.context import Session
@@ -31,6 +31,7 @@ from gossip_hvd.torch.core.operations.backend import (
 )
 from gossip_hvd.torch.core.operations.own_operations import Call, OwnOperation
 from gossip_hvd.torch.core.operations.process_sets import has_own_operations, timed_if_world
+from gossip_hvd.torch.core.operations.refused import RefusedError
 from gossip_hvd.torch.core.operations.tensors import staged_for_horovod
 
 GATHERS = ("allgather", "alltoall")
@@ -59,6 +60,9 @@ BRIEF_POLLS = 30
 
 _under_way: set[HorovodOperation] = set()
 
+_renamed: dict[str | None, HorovodOperation] = {}
+"""Gathers under way, by the caller's name. Horovod sees another, so it finds no duplicate."""
+
 
 class HorovodOperation(Pending):
     """Starts an operation of Horovod's.
@@ -76,13 +80,17 @@ class HorovodOperation(Pending):
 
     def __init__(self, current: Session, call: Call, members: Any) -> None:
         name, operations = call.name, current.operations
-        if is_global := members is horovod.global_process_set:
+        is_global = members is horovod.global_process_set
+        is_renamed = is_global and name is not None and call.kind in GATHERS
+        if is_renamed and name in _renamed and not _renamed[name].poll():
+            raise RefusedError(NAME_IN_USE.format(kind=call.kind, name=name))
+        if is_global:
             self._place = operations.count_horovod_request()
         if name is None:
             # Horovod's own numbers differ between ranks once one rank has made more calls.
             name = operations.next_name(call.kind, -1 - members.process_set_id)
             call = Call(call.kind, call.tensors, name, *call[3:])
-        elif is_global and call.kind in GATHERS:
+        elif is_renamed:
             # Horovod would find the name in its cache, and gather from a rank that has joined.
             name = operations.next_name(name, -1)
         self._call = call
@@ -92,6 +100,8 @@ class HorovodOperation(Pending):
         else:
             self._handle = _start(call, name, members)
         _under_way.add(self)
+        if is_renamed:
+            _renamed[call.name] = self
 
     def poll(self) -> bool:
         """See ``Pending``."""
@@ -137,6 +147,8 @@ class HorovodOperation(Pending):
         """Take the result of the complete operation, or repeat it if Horovod has refused it."""
         handle, self._handle = self._handle, None
         _under_way.discard(self)
+        if _renamed.get(self._call.name) is self:
+            del _renamed[self._call.name]
         if self._place is not None:
             self._place.complete()
         try:
