@@ -19,9 +19,9 @@ RETRAINING = "parameters that require gradients"
 """Names the call in which ranks agree on other parameters to train."""
 
 OWN_DECISION = (
-    "Under gossip each node has its own weights and losses, so a decision that is equal on all "
-    "ranks with Horovod (early stopping, ReduceLROnPlateau, skipping a batch) can differ: decide "
-    "by a value that is averaged over all ranks."
+    "A decision by a rank's own loss, or under gossip by its node's weights, can differ between "
+    "the ranks (early stopping, ReduceLROnPlateau, skipping a batch): decide by a value that is "
+    "averaged over all ranks."
 )
 """A cause of ranks that are out of step, for errors."""
 

@@ -46,7 +46,7 @@ from gossip_hvd.adapter.variables.packing import Pack, packed, unpacked
 from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
-from gossip_hvd.errors import ConfigError
+from gossip_hvd.errors import ConfigError, OrderError
 from gossip_hvd.failures.waits import waiting
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
@@ -444,6 +444,12 @@ class VariablesTraining:
         late = self.framework.tracing() and current.roster.joins
         ranks = current.world if self._averages_everywhere and not late else current.siblings
         every = ranks.allgather(bytes(mine), "which gradients there are")
+        if any(len(theirs) != len(mine) for theirs in every):
+            raise OrderError(
+                f"rank {current.world.rank} takes a step while another rank is in a different "
+                "call, such as the end of an epoch. Give all ranks equally many batches, or call "
+                "hvd.join() before any other call that needs all ranks."
+            )
         self._in_order = self._in_order or len(set(every)) > 1
         columns = list(zip(*every, strict=True))
         self._differing = {i for i, kinds in enumerate(columns) if len(set(kinds)) > 1}

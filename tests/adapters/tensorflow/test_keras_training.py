@@ -65,7 +65,8 @@ OPTIMIZERS = [
 @pytest.mark.release(except_rows="3x2-node")
 @on_ranks(EVERYWHERE)
 def test_ranks_of_a_node_hold_the_same_bits_after_fit(me: Rank) -> None:
-    model = trained(me, hvd.DistributedOptimizer(keras.optimizers.Adam(0.05)), epochs=2)
+    optimizer = hvd.DistributedOptimizer(keras.optimizers.Adam(0.05), method="crossover")
+    model = trained(me, optimizer, epochs=2, callbacks=[hvd.callbacks.GossipCallback(merge=None)])
     nodes = assert_nodes_agree(me, model)
     gossip = model.optimizer.gossip
     if len(nodes) > 1:

@@ -18,7 +18,7 @@ CASES = [
 ]
 """Keras's backend, the ranks of a node, and a callback that all ranks must call."""
 ENVIRON = {"GOSSIP_HVD_STALL_TIMEOUT": "6", "GOSSIP_HVD_SHUTDOWN_TIMEOUT": "6"}
-SENTENCES = ("StallError", "OrderError", "has been shut down", "No progress", "waited")
+SENTENCES = ("StallError", "OrderError", "has been shut down", "no progress", "waited")
 
 
 @pytest.fixture(scope="module")
