@@ -193,7 +193,8 @@ class DeviceMemory(TorchMemory, Device):
             return []
         tensors, staged = self._tensors(slot), self._staged[slot]
         loaded = [staged.get(i, tensors[i]) for i in fields]
-        peaks: list[float] = self._queue(lambda: _to_host(compat.peaks(loaded))).wait().tolist()
+        found = self._queue(lambda: _to_host(compat.peaks(loaded, few_kernels=True)))
+        peaks: list[float] = found.wait().tolist()
         return peaks
 
     def pinned(self, nbytes: int) -> Bytes:
