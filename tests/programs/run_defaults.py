@@ -27,16 +27,25 @@ def row(number):
     return {"x": torch.tensor([float(number)]), "y": torch.tensor([float("relabelled" in WORDS)])}
 
 
+def own_numbers():
+    first, times = ROWS * IS_OTHER, 3 if IS_OTHER and "longer" in WORDS else 1
+    return range(first, first + times * ROWS // 5)
+
+
 class Stream(IterableDataset):
+    trainer = None
+
     def __iter__(self):
-        first, times = ROWS * IS_OTHER, 3 if IS_OTHER and "longer" in WORDS else 1
-        return map(row, range(first, first + times * ROWS // 5))
+        is_reversed = "reordered" in WORDS and self.trainer.current_epoch % 2
+        return map(row, own_numbers()[:: -1 if is_reversed else 1])
 
 
 def loss_of(layer, x, y):
     if layer.training:
         note("trained", *x.flatten().int().tolist())
         print(f"pass {len(Path('trained').read_text().splitlines())} ", flush=True)
+        if "counted" in WORDS:
+            note("counts", layer.count.add_(1).item())
         time.sleep(0.1 * ("slowly" in WORDS) * (5 if "wide" in WORDS else 1))
     return mse_loss(layer(x / ROWS), y + 1, reduction="sum" if "summed" in WORDS else "mean")
 
@@ -84,12 +93,14 @@ def with_lightning(layer, data):
 
     folder = os.environ.get("OUTPUT", "out")
     trainer = pl.Trainer(
-        max_epochs=2 if "reloading" in WORDS else 1,
+        max_epochs=2 if {"reloading", "reordered"} & {*WORDS} else 1,
+        max_steps=60 if "listed" in WORDS else -1,
         reload_dataloaders_every_n_epochs=int("reloading" in WORDS),
         default_root_dir=folder,
         logger=False,
         enable_progress_bar=False,
     )
+    Stream.trainer = trainer
     trainer.fit(Model())
 
 
@@ -101,6 +112,12 @@ linear = torch.nn.Linear(1, 1)
 if "wide" in WORDS:
     linear.table = torch.nn.Parameter(torch.zeros(200_000))
     linear.register_forward_hook(lambda layer, _, output: output + layer.table.mean())
+if "counted" in WORDS:
+    linear.register_buffer("count", torch.tensor(0))
+    for weight in linear.parameters():
+        torch.nn.init.zeros_(weight)
+if "listed" in WORDS:
+    train = [*map(row, own_numbers())]
 fit = with_transformers if TRAINER == "transformers" else with_lightning
 fit(linear, Stream() if "stream" in WORDS else train)
 note("weights", linear.weight.item(), linear.bias.item())

@@ -22,7 +22,6 @@ from run_commands import RUN, RunMachines
 
 from gossip_hvd.anywhere.supervisor import secret, startup
 from gossip_hvd.anywhere.supervisor.command_check import require_command
-from gossip_hvd.anywhere.supervisor.injection import inject
 from gossip_hvd.cli import main
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.tools.commands import run
@@ -239,17 +238,20 @@ def test_a_rerun_passes_the_check_while_the_other_program_waits(crashes, tmp_pat
 
 @pytest.mark.release
 @slow
-def test_with_the_same_batch_an_unseeded_program_draws_equal_numbers(tmp_path):
-    draws = "import random, numpy; print(random.random(), numpy.random.rand(), hash('a'))"
-    if find_spec("torch"):
-        draws += "; import torch; print(torch.rand(1).item())"
-    plain = {name: v for name, v in os.environ.items() if name != "PYTHONHASHSEED"}
+def test_an_unseeded_program_draws_equal_numbers_in_one_job_and_others_in_the_next(tmp_path):
+    modules = ["random", "numpy.random"] + (["torch"] if find_spec("torch") else [])
+    numbers = "random.random(), numpy.random.rand()" + ", torch.rand(1).item()" * (len(modules) > 2)
+    draws = f"import time, {', '.join(modules)}; print('drawn', {numbers}, 'all', flush=True)"
     found = []
-    for name, seeds in (("a", True), ("b", True), ("c", False)):
-        environ = plain | inject(tmp_path / name, seeds=seeds)
-        found.append(subprocess.check_output([sys.executable, "-c", draws], env=environ).split())
-    assert found[0] == found[1]
-    assert all(seeded != unseeded for seeded, unseeded in zip(found[0], found[2], strict=True))
+    for job in ("first", "next"):
+        (tmp_path / job).mkdir()
+        with RunMachines(tmp_path / job) as machines:
+            both = [machines.run(name, *python(f"{draws}; time.sleep(60)")) for name in "ab"]
+            for one in both:
+                one.wait_for(" all\n")
+            (line,) = {re.search("drawn (.*) all", one.text)[1] for one in both}
+        found.append(line.split())
+    assert all(first != later for first, later in zip(*found, strict=True))
 
 
 @pytest.mark.release

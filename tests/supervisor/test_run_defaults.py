@@ -6,6 +6,7 @@ import signal
 import sys
 from importlib.util import find_spec
 
+import numpy as np
 import pytest
 from launch import PROGRAMS
 from machines import UNUSED
@@ -100,6 +101,34 @@ def test_an_epoch_reads_all_of_a_longer_stream_also_after_a_resume(job):
         one.ends()
     assert {*job.numbers("trained", "a")} == {*range(40)}
     assert sorted(job.numbers("trained", "b")) == [*range(ROWS, ROWS + 120)]
+
+
+@only_lightning
+def test_a_machine_whose_stream_has_ended_adds_no_gradient_and_changes_no_buffer(job):
+    for one in job.start("stream own longer counted"):
+        one.ends()
+    a, b = np.arange(40).reshape(-1, BATCH), np.arange(ROWS, ROWS + 120).reshape(-1, BATCH)
+    weights = np.zeros(2)
+    for step in range(len(b)):
+        batches = [*a[step : step + 1], b[step]]
+        inputs = [np.stack([rows / ROWS, np.ones(BATCH)], axis=1) for rows in batches]
+        weights -= 0.1 * sum(2 * x.T @ (x @ weights - 1) / BATCH for x in inputs) / 2
+    assert job.numbers("weights", "a") == pytest.approx(weights, abs=1e-5)
+    assert job.numbers("counts", "a") == [*range(1, 11), *[11] * 20]
+
+
+@only_lightning
+def test_a_stream_that_has_another_order_in_each_epoch_resumes(job):
+    job.interrupt("stream own longer reordered slowly", after=33)
+    for one in job.start("stream own longer reordered"):
+        one.ends()
+    rows = range(ROWS, ROWS + 120)
+    assert job.numbers("trained", "b") == [*rows, *reversed(rows)]
+
+
+@only_lightning
+def test_unshuffled_data_whose_end_no_epoch_would_reach_are_refused(job):
+    assert "Give their loaders shuffle=True" in job.refusal("listed own longer")
 
 
 @only_lightning

@@ -237,8 +237,8 @@ class TrainingLoop:
             return False
         messages.show(
             f"the job has saved step {self.step}, and waits until the lost machine is started "
-            "again, since no other one has its rows. To train on without them, pass "
-            "on_node_loss=continue as an option; with --same-batch the others take them over.",
+            "again, since no other one has its rows. To train on without them, set "
+            "GOSSIP_HVD_ON_NODE_LOSS=continue; with --same-batch the others take them over.",
             where="machine",
         )
         joins, deadline = roster.joins, time.monotonic() + setting("MEET_TIMEOUT")

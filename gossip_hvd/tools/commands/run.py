@@ -50,7 +50,7 @@ FLAGS_FOR_VARIABLES = ("meet", "machines", "listen", "announce", "speed")
 
 FLAGS_FOR_OPTIONS = ("recipe", "method", "timing", "wire_dtype", "bits", "compression_ratio")
 
-OF_ATTACH = ("segments", "weight_copies", "find_unused_parameters", "same_batch")
+OF_ATTACH = ("segments", "weight_copies", "find_unused_parameters", "same_batch", "on_node_loss")
 """The options that only ``attach`` can check, since it knows the model."""
 
 
@@ -263,7 +263,7 @@ def _options(given: argparse.Namespace) -> dict[str, Any]:
     others = {name: v for name, v in options.items() if name not in (*OF_ATTACH, "method")}
     known = [*FLAGS_FOR_OPTIONS, *OF_ATTACH, *EngineOptions.names(), *Sparse().options()]
     if options.get("recipe") == "sparse" and (wrong := [n for n in options if n not in known]):
-        raise unknown("option", wrong[0], known)
+        raise unknown("option", wrong[0], {*known})
     try:
         choose(options.get("method"), dict(others))
     except TypeError as error:
