@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from statistics import fmean, median
+from statistics import fmean
 from typing import Any, get_args
 
 import pytest
@@ -349,14 +349,6 @@ def test_plan_advises_one_peer_against_stragglers_only(capsys, monkeypatch) -> N
     assert "such a script: segments='one', timing='delayed' (the row with *)" in text
     assert "crossover, one peer" in next(line for line in text.splitlines() if "delayed *" in line)
     assert not any(row.segments for row in suitable(16))
-
-
-def test_the_overhead_of_a_step_is_half_of_what_attach_adds_on_a_fast_link() -> None:
-    """Results says so; the measured time depends on the speed of the processor."""
-    rows = {row["title"]: row for row in load("step-cost")["rows"]}
-    small = rows["ResNet, 5.9 MB"], rows["BERT, 2.8 MB"]
-    overhead = fmean(median(row["attach"]) - median(row["alone"]) for row in small)
-    assert round(overhead, 2) == 2 * STEP_OVERHEAD
 
 
 @pytest.mark.extended

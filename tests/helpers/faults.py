@@ -288,9 +288,9 @@ FAULTS: tuple[Fault, ...] = (
     ),
     Fault(
         "another version of gossip_hvd",
-        "import gossip_hvd.job.session\nmark()\n"
+        "import gossip_hvd.job.connecting\nmark()\n"
         "if os.getenv('PMIX_RANK', os.getenv('PMI_RANK')) == '1':\n"
-        "    gossip_hvd.job.session.__version__ = '9'\n"
+        "    gossip_hvd.job.connecting.__version__ = '9'\n"
         "train(9)",
         1,
         differs("the version of gossip_hvd"),

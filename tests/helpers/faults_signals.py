@@ -34,7 +34,7 @@ def fit(at_batch):
 INTERRUPT = "os.kill, os.getpid(), signal.SIGINT"
 
 STARTING = f"""
-from gossip_hvd.job import session
+from gossip_hvd.job import connecting, session
 from gossip_hvd.transport import mpi
 
 def at(owner, name, seconds):
@@ -105,13 +105,13 @@ SIGNALS: tuple[Fault, ...] = (
     ),
     Fault(
         "interrupt of a rank in init",
-        f"{STARTING}at(session, 'require_agreement', 60)\ntrain(9)",
+        f"{STARTING}at(connecting, 'require_agreement', 60)\ntrain(9)",
         1,
         interrupted(1, "require_agreement"),
     ),
     Fault(
         "interrupt of a rank while MPI starts, which another does 6 s later and then sleeps",
-        f"{STARTING}at(mpi, 'start', 6)\nat(session, 'require_agreement', 60)\ntrain(9)",
+        f"{STARTING}at(mpi, 'start', 6)\nat(connecting, 'require_agreement', 60)\ntrain(9)",
         1,
         interrupted(1),
     ),

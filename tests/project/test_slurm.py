@@ -166,13 +166,18 @@ def test_torchrun(slurm, tmp_path):
     assert float(re.findall(r"accuracy (\S+)", job.text)[0]) > 0.9
 
 
-def test_run_with_a_shared_home_and_output_folder(slurm, tmp_path):
-    program = f"python {TRAINERS} transformers --output=out"
-    command = f"--wrap=srun gossip_hvd run --meet slurm0:29400 -- {program}"
-    home = {"XDG_CONFIG_HOME": f"{tmp_path}"}
-    job = slurm.submit(tmp_path, *TWO_TASKS, "--nodelist=slurm[0-1]", command, environ=home)
-    assert job.ends().text.count("learned 3.0") == 2, job.text
-    assert "has the same output folder" in job.text
+def test_run_works_with_a_shared_home_and_refuses_a_shared_output_folder(slurm, tmp_path):
+    def submit(output):
+        program = f"sh -c 'exec python {TRAINERS} transformers --output={output}'"
+        command = f"--wrap=srun gossip_hvd run --meet slurm0:29400 -- {program}"
+        home = {"XDG_CONFIG_HOME": f"{tmp_path}"}
+        return slurm.submit(tmp_path, *TWO_TASKS, "--nodelist=slurm[0-1]", command, environ=home)
+
+    refused = submit("out").ends("FAILED")
+    assert "save into the same folder" in refused.text
+    assert "learned" not in refused.text
+    job = submit("out/$SLURM_NODEID").ends()
+    assert job.text.count("learned 3.0") == 2, job.text
 
 
 def test_lightning_starts_the_ranks_of_each_machine(slurm, tmp_path):

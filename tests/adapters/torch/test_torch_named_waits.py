@@ -47,6 +47,7 @@ class Case:
     says: tuple[str, ...] = ()
     printed: int = 0
     environ: dict[str, str] = field(default_factory=lambda: {"GOSSIP_HVD_STALL_TIMEOUT": "300"})
+    scope: str = "node"
 
 
 LEFT = "lacks ranks [{}], which have left: their program ended, or called sys.exit or shutdown."
@@ -79,18 +80,18 @@ CASES = {
         code=1,
         says=(
             *DEADLOCK,
-            "waits for ranks [1] to allreduce",
+            "rank 0 waits for allreduce",
             "at: average_parameters",
         ),
     ),
     "a rank stops early in scope world": Case(
-        "hvd.shutdown()\nhvd.init(node_size=1, horovod_scope='world')"
-        + STOPS_EARLY.format(
+        STOPS_EARLY.format(
             each_step="hvd.allreduce(loss.detach())", at_the_end="hvd.average_parameters(model)"
         ),
         ranks=2,
         code=1,
         says=(*DEADLOCK, "to allreduce", "at: average_parameters"),
+        scope="world",
     ),
     "a rank averages a metric early": Case(
         STOPS_EARLY.format(each_step="", at_the_end="hvd.allreduce(loss.detach(), name='test')"),
@@ -106,6 +107,12 @@ CASES = {
     ),
     "a rank has left": Case(
         LEAVE.format(1, 3), code=1, says=("allreduce 'torch.late' " + LEFT.format(1),)
+    ),
+    "a rank has left in scope world": Case(
+        LEAVE.format(1, 3),
+        code=75,
+        says=("to allreduce 'late'", "has left: its program ended", "early stopping"),
+        scope="world",
     ),
     "the coordinator's own program has ended": Case(
         LEAVE.format(0, 100_000), code=1, says=("allreduce 'torch.late' " + LEFT.format(0),)
@@ -159,13 +166,10 @@ CASES = {
             "ProtocolError: rank 2 sent 40 bytes that are no message of named operations: a head",
         ),
     ),
-    "a rank computes for too long": Case(
-        "hvd.rank() == 2 and time.sleep(60)\nhvd.allreduce(torch.ones(3), name='x')",
-        code=1,
-        says=(
-            "allreduce 'torch.x' has waited 6 s for ranks [2]; ranks [0, 1] are ready.",
-            "waits for nobody: it is at <string>:",
-        ),
+    "a rank computes for longer than the timeout": Case(
+        "hvd.rank() == 2 and time.sleep(12)\nhvd.allreduce(torch.ones(3), name='x')\nprint('done')",
+        printed=3,
+        says=("waits for nobody: it is at <string>:",),
         environ=SHORT_TIMEOUTS,
     ),
 }
@@ -183,7 +187,8 @@ def seen(request: pytest.FixtureRequest) -> dict[str, Outcome]:
 
     def run(name: str) -> Outcome:
         case = CASES[name]
-        return launch(PRELUDE + case.body, case.ranks, limit=100, environ=case.environ)
+        environ = {**case.environ, "GOSSIP_HVD_SCOPE": case.scope}
+        return launch(PRELUDE + case.body, case.ranks, limit=100, environ=environ)
 
     with ThreadPoolExecutor(3) as pool:
         return dict(zip(wanted, pool.map(run, wanted), strict=True))

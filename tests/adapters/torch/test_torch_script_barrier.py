@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest import mock
 
 import torch
 from academic import mlp, sgd
@@ -50,6 +53,21 @@ def test_a_loss_that_is_averaged_in_every_step_is_named(me: Rank) -> None:
         train(me, log, timing="delayed")  # It is said once in a job.
 
 
+@contextmanager
+def first_rank_waiting(me: Rank) -> Iterator[None]:
+    """Hold the other ranks back until rank 0 times a call; a finished call would be no wait."""
+    is_timing, deadline = me.new_path(), time.monotonic() + 10
+
+    def clock() -> float:
+        is_timing.touch()
+        return time.monotonic()
+
+    while me.rank and not is_timing.exists() and time.monotonic() < deadline:
+        time.sleep(0.005)
+    with mock.patch.object(session.current().service(ScriptCalls), "clock", clock):
+        yield
+
+
 @on_ranks([Job(2, "node"), Job(2, "world")])
 def test_every_operation_over_all_ranks_is_counted_at_its_line(me: Rank) -> None:
     one, totals = torch.ones(2), session.current().service(ScriptCalls).totals
@@ -70,10 +88,10 @@ def test_every_operation_over_all_ranks_is_counted_at_its_line(me: Rank) -> None
     more = [("barrier", lambda: ddp.barrier()), ("broadcast", lambda: ddp.broadcast(1))]
     for name, call in [*calls.items(), *more]:
         totals.clear()
-        time.sleep(0.05 * me.rank)  # A call that Horovod has finished already is no wait.
-        call()
+        with first_rank_waiting(me):
+            call()
         line = f"{__file__}:{call.__code__.co_firstlineno} ({name})"
-        assert [*totals] == [line] or (me.rank and not totals)
+        assert [*totals] == [line] or (me.rank and not totals), name
 
 
 @on_ranks([Job(2)])

@@ -128,7 +128,8 @@ args = transformers.TrainingArguments(
 )
 net, rows = Net(1, 1), [{"row": torch.tensor(i / 24)} for i in range(24)]
 try:
-    attach(transformers.Trainer(net, args, train_dataset=rows), data="own").train()
+    own = transformers.Trainer(net, args, train_dataset=rows, eval_dataset=rows)
+    attach(own, data="own").train()
 except ConfigError as error:
     assert "meet by address" in str(error) and not seen
 attach(transformers.Trainer(net, args, train_dataset=rows, eval_dataset=rows)).train()
