@@ -133,14 +133,14 @@ churn: setup  ## train on hosts that are killed, stopped, cut off and come back;
 	@$(IN_VENV) .venv/bin/python -m benchmarks.churn $(ARGS)
 	@$(IN_VENV) .venv/bin/python -m benchmarks.churn.night $(NIGHT)
 
-papers: setup  ## compare whole runs of Horovod, recipe="auto" and the papers' methods; takes hours; needs root; ARGS=
+papers: setup  ## compare whole runs of Horovod, the default and the papers' methods; takes hours; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.papers $(ARGS)
 
-headline: setup  ## time whole runs on two hosts, against one machine and rivals; takes hours; needs root; ARGS=
+headline: setup  ## time whole runs on two hosts, against one machine; takes hours; needs root; ARGS=
 	@$(IN_VENV) .venv/bin/python -m benchmarks.headline $(ARGS)
 
-results: setup  ## measure the other times in docs/reference/results.md, and write its tables; needs root; ARGS=
-	@$(IN_VENV) .venv/bin/python -m benchmarks.figures $(ARGS)
+results: setup  ## write the manual's measured tables and pictures from benchmarks/results
+	@$(IN_VENV) .venv/bin/python -m benchmarks.figures
 
 matrix:  ## build and try other versions, one combination after the other; ARGS="stacks newest"
 	@python3 tools/matrix.py $(ARGS)

@@ -47,7 +47,10 @@ ROWS = (
 
 
 class Run(NamedTuple):
-    """A library of ``programs/step_cost.py``, its options, and whether MPI must use TCP."""
+    """A library of ``programs/step_cost.py``, its options, and whether MPI must use TCP.
+
+    Ours use Crossover-SGD unless the options name another method.
+    """
 
     library: str
     options: Mapping[str, Any] = {}
@@ -64,7 +67,7 @@ BASELINES = {
     "Horovod": Run("horovod"),
 }
 OURS = {
-    "default": Run("gossip"),
+    "Crossover": Run("gossip"),
     "PGA": Run("gossip", {"method": "gossip_pga", "period": 6}),
     "GossipGraD": Run("gossip", {"method": "gossipgrad", "payload": "weights"}),
     "blocking": Run("gossip", {"timing": "blocking"}),
@@ -93,10 +96,10 @@ def table(rows: Sequence[Mapping[str, Any]]) -> str:
     """Return milliseconds, and ratios within the same turn; each model has a column."""
     lines = [
         [f"{name}: ms", *(f"{1e3 * median(row[name]):.0f}" for row in rows)]
-        for name in ("alone", "Horovod", "DDP", "default", "attach")
+        for name in ("alone", "Horovod", "DDP", "Crossover", "attach")
     ]
     pairs = [(name, "Horovod") for name in OURS]
-    pairs += [("attach", OVER_TCP), ("default", "DDP"), ("attach", "DDP")]
+    pairs += [("attach", OVER_TCP), ("Crossover", "DDP"), ("attach", "DDP")]
     for name, baseline in pairs:
         lines.append([f"{name} ÷ {baseline}", *(_ratio(row[name], row[baseline]) for row in rows)])
     return markdown(["", *(row["title"] for row in rows)], lines)

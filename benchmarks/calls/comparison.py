@@ -45,7 +45,8 @@ def _cells(row: dict[str, Any] | None) -> list[str]:
     ratio, error = median(ratios), (ratios[-1] - ratios[0]) / 2
     text = f"{ratio:.2f} ±{error:.2f}"
     is_behind = ratio > FACTOR and (ratio - 1) * host > SECONDS
-    return [f"{1e3 * host:.3g}", f"**{text}**" if is_behind else text]
+    milliseconds = f"{1e3 * host:.3g}" if host < 1 else f"{1e3 * host:,.0f}"
+    return [milliseconds, f"**{text}**" if is_behind else text]
 
 
 def table(rows: Sequence[dict[str, Any]]) -> str:

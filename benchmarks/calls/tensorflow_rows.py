@@ -99,6 +99,9 @@ def fit_steps(hvd: Any, options: dict[str, Any]) -> Iterator[Row]:
             optimizer = import_module("gossip_hvd.keras").DistributedOptimizer(optimizer, **options)
         model.compile(optimizer, "mse", jit_compile=False)
         hvd.broadcast_variables([variable.value for variable in model.variables], 0)
+        untuned = tf.data.Options()
+        untuned.autotune.enabled = False  # Its thread can delay the rank's exit by minutes.
         data = tf.data.Dataset.from_tensors((batch, tf.zeros_like(model(batch)))).repeat()
+        data = data.with_options(untuned)
         model.fit(data, steps_per_epoch=WARM_STEPS, verbose=0, shuffle=False)
         yield Row(f"step of fit, {name}", partial(model.train_function, iter(data)), 40)

@@ -11,7 +11,6 @@ from benchmarks.headline.entrants import (
     ALL_ALONE,
     ALL_OURS,
     ENTRANTS,
-    LLAMA_OURS,
     LORA_ALONE,
     LORA_OURS,
 )
@@ -123,20 +122,9 @@ def headline() -> str:
     )
 
 
-def from_scratch() -> str:
-    """Return the sentence that compares two hosts with one tuned machine."""
-    pairs = counted_pairs(read_runs(RUNS), LLAMA_OURS)
-    higher = sorted(pair.run["loss"] - pair.alone["loss"] for pair in pairs)
-    return (
-        f"The speed-up of the two hosts is {_speedups(pairs)}, and their test loss minus that of "
-        f"one machine is {higher[0]:+.3f} to {higher[-1]:+.3f}.\n"
-    )
-
-
 TABLES: Tables = {
     "headline": headline,
     "fine_tuning": lambda: table(read_runs(RUNS), FINE_TUNING),
-    "from_scratch": from_scratch,
 }
 
 

@@ -1,6 +1,6 @@
 """Trains small models by Horovod and by gossip_hvd, on simulated hosts; needs root.
 
-    python -m benchmarks.papers                      # about three hours on two idle cores
+    python -m benchmarks.papers                      # about two hours on two idle cores
     python -m benchmarks.papers --parts slow_link    # one of the comparisons
     python -m benchmarks.papers --save               # on a clean commit; rewrites the pages
     python -m benchmarks.papers --trial SGP steps=100 megabits=20    # one run with the seed 0
@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 from typing import get_type_hints
 
-from benchmarks.papers import fine_tuning, late_machines, merging_loops, methods, slow_link, summary
+from benchmarks.papers import late_machines, merging_loops, methods, slow_link, summary
 from benchmarks.papers.cases import SAVED, Case, read_runs
 from benchmarks.papers.entrants import ENTRANTS
 from benchmarks.papers.launch import launch, measure, prepare_runs
@@ -26,7 +26,6 @@ from tools.tables import Tables, outdated
 
 PARTS = {
     "slow_link": slow_link,
-    "fine_tuning": fine_tuning,
     "merging_loops": merging_loops,
     "late_machines": late_machines,
     "methods": methods,
@@ -43,15 +42,14 @@ TABLES: Tables = {
 
 
 def plot() -> None:
-    """Draw the pictures of the parts whose runs are all saved."""
+    """Draw the picture of the papers' methods, if all their runs are saved."""
     runs = read_runs()
-    for part in slow_link, methods:
-        if runs.keys() >= {*part.cases()}:
-            part.plot(runs)
+    if runs.keys() >= {*methods.cases()}:
+        methods.plot(runs)
 
 
 def write_pages() -> None:
-    """Rewrite the pictures, and the tables of README and Results."""
+    """Rewrite the picture, and the tables of README and Results."""
     plot()
     for page, text in outdated(TABLES).items():
         page.write_text(text, encoding="utf-8")
@@ -114,7 +112,7 @@ def main() -> str | None:
         measure([case for case in cases if given.matching in case.entrant], file)
         return None
     if REAL_SIZE in given.parts:
-        print(real_size.run(save=given.save))
+        print(real_size.run("all-reduce", save=given.save))
     for name in parts:
         measure(PARTS[name].cases(), file)
         print(PARTS[name].report(read_runs(file)))

@@ -75,8 +75,7 @@ METHODS = {
 }
 """The methods of the papers, and Horovod with equal bits."""
 
-AUTO, DELAYED_INT4 = '`recipe="auto"`', '`timing="delayed", wire_dtype="int4"`'
-CORRECTED_DELAYED_INT4 = f"{DELAYED_INT4}, both corrections"
+AUTO = '`recipe="auto"`'
 AUTO_METHOD = '`method="auto"`'
 DEFAULT = "the default"
 
@@ -97,20 +96,9 @@ ENTRANTS = {
     AUTO_METHOD: Entrant(OURS, {"method": "auto"}),
     DEFAULT: Entrant(OURS),
     **ALL_REDUCES,
-    DELAYED_INT4: Entrant(OURS, {"timing": "delayed", "wire_dtype": "int4"}),
-    CORRECTED_DELAYED_INT4: Entrant(
-        OURS,
-        {
-            "timing": "delayed",
-            "wire_dtype": "int4",
-            "lr_correction": True,
-            "drift_correction": True,
-        },
-    ),
     f"Keras: {AUTO_METHOD}": Entrant(OURS_KERAS, {"method": "auto"}),
     f"Keras: {DEFAULT}": Entrant(OURS_KERAS),
     f"Lightning: {DEFAULT}": Entrant(OURS_LIGHTNING),
     "Keras: Horovod": Entrant(HOROVOD_KERAS),
     "Keras: Horovod, fp16": Entrant(HOROVOD_KERAS, {"compression": "fp16"}),
-    f"Keras: {AUTO}": Entrant(OURS_KERAS, {"recipe": "auto"}),
 }

@@ -1,4 +1,4 @@
-"""``method="auto"`` against Horovod when machines are late: the cases and their table.
+"""Whole runs against Horovod on a fast link, also with late machines: the cases and their table.
 
 Sixteen nodes exchange over shared memory, so the link is no bottleneck. They train the perceptron,
 since two cores are too few for so many ResNets. All entrants get the same delays.
@@ -7,20 +7,19 @@ All settings were fixed before the runs, in trials with the seed 0.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
 
 from benchmarks.papers.cases import Case, Runs, finals, read_runs, spread
-from benchmarks.papers.entrants import AUTO_METHOD
+from benchmarks.papers.entrants import AUTO_METHOD, DEFAULT
 from tools.tables import Tables, markdown
 
-SEEDS = 1, 2, 3
+SEEDS = (1,)
 NODES, STEPS, SLEEP = 16, 200, 0.25
+BASELINE = "Horovod"
 
 TITLES = {"none": "none", "jitter": "jitter", "pauses": "stalls"}
-DEFAULT = "Crossover-SGD"
 
 
 class Row(NamedTuple):
@@ -28,15 +27,13 @@ class Row(NamedTuple):
 
     entrant: str
     delays: str
-    seeds: Sequence[int] = SEEDS[:1]
-    baseline: str = "Horovod"
     nodes: int = NODES
 
     def cases(self, name: str) -> list[Case]:
         """Return the runs of the entrant with this name."""
         return [
             Case(name, seed, STEPS, 0, self.nodes, SLEEP, self.delays, task="perceptron")
-            for seed in self.seeds
+            for seed in SEEDS
         ]
 
     def speed_ups(self, runs: Runs) -> np.ndarray:
@@ -50,29 +47,23 @@ class Row(NamedTuple):
         return 100 * (theirs - ours)
 
     def _finals(self, runs: Runs, figure: str) -> list[np.ndarray]:
-        return [finals(runs, self.cases(name), figure) for name in (self.baseline, self.entrant)]
+        return [finals(runs, self.cases(name), figure) for name in (BASELINE, self.entrant)]
 
 
-PUNCTUAL, STALLING = Row(AUTO_METHOD, "none"), Row(AUTO_METHOD, "pauses", SEEDS)
+PUNCTUAL, STALLING = Row(DEFAULT, "none"), Row(AUTO_METHOD, "pauses")
 """The rows that README quotes."""
 
 ROWS = (
     PUNCTUAL,
     PUNCTUAL._replace(nodes=2),  # Each has a core, as in a real job.
-    Row(AUTO_METHOD, "jitter", SEEDS),
+    Row(AUTO_METHOD, "jitter"),
     STALLING,
-    Row(f"Keras: {AUTO_METHOD}", "jitter", baseline="Keras: Horovod"),
-    Row(f"Keras: {AUTO_METHOD}", "pauses", baseline="Keras: Horovod"),
-    Row(DEFAULT, "jitter"),
-    Row(DEFAULT, "pauses"),
 )
 
 
 def cases() -> list[Case]:
     """Return all runs."""
-    return [
-        case for row in ROWS for name in (row.baseline, row.entrant) for case in row.cases(name)
-    ]
+    return [case for row in ROWS for name in (BASELINE, row.entrant) for case in row.cases(name)]
 
 
 def report(runs: Runs) -> str:

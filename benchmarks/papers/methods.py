@@ -9,7 +9,7 @@ from benchmarks.papers.entrants import BATCH, METHODS, RANKS
 from benchmarks.studies.pictures import COLOURS, MARKERS, picture
 from tools.tables import Tables, markdown
 
-SEEDS = 1, 2
+SEEDS = (1,)
 """The seed 0 is for trials."""
 
 EPOCHS, MEGABITS = 1, 20

@@ -28,11 +28,11 @@ def table() -> str:
             f"[slow link]({RESULTS}#kinds-of-job), only the import",
             f"**{median(slow):.1f}**",
             f"8 hosts, {LONG:,} steps, Horovod in fp16; the median of {len(slow)} kinds of job, "
-            f"which range from {min(slow):.1f} to {max(slow):.1f}",
+            f"which range from {min(slow):.1f} to {max(slow):.1f}; summed from timed steps",
         ],
         [
-            f'[fast link]({RESULTS}#late-machines), `method="auto"`',
-            f"**{fmean(PUNCTUAL.speed_ups(runs)):.1f}**",
+            f"[fast link]({RESULTS}#late-machines), only the import",
+            f"**{fmean(PUNCTUAL.speed_ups(runs)):.2f}**",
             f"16 nodes that share two cores; {_accuracy(fmean(PUNCTUAL.points_lost(runs)))}",
         ],
         [

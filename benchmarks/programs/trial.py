@@ -143,8 +143,7 @@ class Outcome(NamedTuple):
 @contextmanager
 def two_hosts() -> Iterator[tuple[str, Callable[[str, list[str]], list[str]]]]:
     """Yield the kind of network, and what makes a host's command from the arguments of ``run``."""
-    run = [sys.executable, "-m", "gossip_hvd", "run", "--recipe", "sparse"]
-    run += "--option", "on_node_loss=continue"
+    run = [sys.executable, "-m", "gossip_hvd", "run", "--option", "on_node_loss=continue"]
     if refusal() or not shutil.which("nft"):
         with socket.create_server(("127.0.0.1", 0)) as free:
             meet = ["--meet", f"127.0.0.1:{free.getsockname()[1]}"]

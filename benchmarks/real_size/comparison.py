@@ -1,7 +1,7 @@
 """Measures the rows of ``benchmarks.real_size``, and makes their table.
 
 Horovod and gossip_hvd are started at once, and take turns while the other is stopped. So each block
-of steps under ``recipe="auto"`` is paired with one of Horovod.
+of our steps is paired with one of Horovod.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import math
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from statistics import fmean
 from typing import Any
 
@@ -20,10 +20,13 @@ from benchmarks.race.saving import RESULTS, ResultFile, load
 from benchmarks.race.turns import in_turns
 from benchmarks.real_size.rows import (
     ALL_REDUCE,
+    ALL_REDUCE_ROWS,
     ALONE,
     AUTO,
     AUTO_METHOD,
     BITS_4,
+    BITS_ROWS,
+    DRIFT_ROWS,
     EVERY_ROW,
     GOSSIP,
     HOROVOD,
@@ -31,15 +34,14 @@ from benchmarks.real_size.rows import (
     NORMALIZED,
     ROWS,
     SLEEP,
+    Row,
 )
 from tools.tables import Tables, markdown
 
-REPEATS, STEM = 3, "real-size"
+REPEATS, STEM = 3, "real-size-all-reduce"
 
 RUN = 1000
 """The steps of the run with which the cost of trials is compared."""
-
-ALL_REDUCE_STEM, DRIFT_STEM, BITS_STEM = f"{STEM}-all-reduce", f"{STEM}-drift", f"{STEM}-bits"
 
 Measured = dict[str, Any]
 """The name of a row, and by entrant the slowest rank's seconds of a step in each block."""
@@ -159,49 +161,48 @@ def drift_table(rows: Iterable[Measured], figure: str = "step") -> str:
     return markdown(["ms a step", "without", "with `drift_correction`", "ratio"], lines)
 
 
-FURTHER_TABLES: dict[str, Callable[..., str]] = {
-    ALL_REDUCE_STEM: all_reduce_table,
-    DRIFT_STEM: drift_table,
-    BITS_STEM: bits_table,
+COMPARISONS: dict[str, tuple[Mapping[str, Row], Callable[..., str]]] = {
+    "all-reduce": (ALL_REDUCE_ROWS, all_reduce_table),
+    "gossip": (ROWS, table),
+    "bits": (BITS_ROWS, bits_table),
+    "drift": (DRIFT_ROWS, drift_table),
 }
-"""By the file of their rows."""
+"""The rows of each comparison, and what makes their table. The manual shows the first."""
 
 
-def _with_other_stored_rows(stem: str, rows: list[Measured]) -> list[Measured]:
+def _with_other_stored_rows(rows: list[Measured]) -> list[Measured]:
     """Add the stored rows that were not measured again; each of these names its own commit."""
-    if not (RESULTS / f"{stem}.json").exists():
+    if not (RESULTS / f"{STEM}.json").exists():
         return rows
-    stored = load(stem)
+    stored = load(STEM)
     earlier = {row["row"]: {"commit": stored["about"]["commit"], **row} for row in stored["rows"]}
     by_name = earlier | {row["row"]: row for row in rows}
     return [by_name[name] for name in EVERY_ROW if name in by_name]
 
 
-def run_further(stem: str, *, save: bool, names: Iterable[str], repeats: int, width: int) -> str:
-    """As ``run``, for the rows of one of ``FURTHER_TABLES``."""
-    file, text_of = ResultFile("real_size", stem), FURTHER_TABLES[stem]
+def run(
+    comparison: str,
+    *,
+    save: bool,
+    names: Iterable[str] | None = None,
+    repeats: int = REPEATS,
+    width: int = 64,
+) -> str:
+    """Measure some or all rows of a comparison, and return their tables.
+
+    With ``save``, the rows are stored in benchmarks/results, beside the other ones there.
+    """
+    file, (every, text_of) = ResultFile("real_size", STEM), COMPARISONS[comparison]
     rows = []
-    for name in names:
+    for name in names or every:
         rows.append(measure(name, repeats, width))
         print(json.dumps(rows[-1]), file=sys.stderr, flush=True)  # All take twenty minutes.
     if save:
-        file.write({"rows": _with_other_stored_rows(stem, rows)})
+        file.write({"rows": _with_other_stored_rows(rows)})
     return f"{text_of(rows)}\nIn processor time:\n{text_of(rows, 'cpu')}"
 
 
-def run(*, save: bool, names: Iterable[str] = ROWS, repeats: int = REPEATS, width: int = 64) -> str:
-    """Measure some rows and return their tables; ``save`` stores them in benchmarks/results."""
-    file = ResultFile("real_size", STEM)
-    rows = [measure(name, repeats, width) for name in names]
-    if save:
-        file.write({"rows": rows})
-    return f"{table(rows)}\nIn processor time:\n{table(rows, 'cpu')}"
-
-
 TABLES: Tables = {
-    "real_size_auto": lambda: auto_table(load(ALL_REDUCE_STEM)["rows"]),
-    "real_size_steps": lambda: step_table(load(ALL_REDUCE_STEM)["rows"]),
-    "real_size_bits": lambda: bits_table(load(BITS_STEM)["rows"]),
-    "real_size_gossip": lambda: table(load(STEM)["rows"]),
-    "real_size_drift": lambda: drift_table(load(DRIFT_STEM)["rows"]),
+    "real_size_auto": lambda: auto_table(load(STEM)["rows"]),
+    "real_size_steps": lambda: step_table(load(STEM)["rows"]),
 }

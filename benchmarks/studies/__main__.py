@@ -4,6 +4,7 @@ python -m benchmarks.studies list                      # shows verdicts and numb
 python -m benchmarks.studies run scaling --at-once 2   # makes the runs that are still missing
 python -m benchmarks.studies run                       # all simulated studies: many hours
 python -m benchmarks.studies run losses                # real ranks: needs an idle machine
+python -m benchmarks.studies repeat                    # one stored run of each study, by this code
 python -m benchmarks.studies table scaling             # prints all scores of a study
 python -m benchmarks.studies page                      # writes README.md, plots, a table of Results
 """
@@ -32,7 +33,7 @@ from benchmarks.studies.large_batches import LARGE_BATCHES
 from benchmarks.studies.late import LATE
 from benchmarks.studies.losses import Losses
 from benchmarks.studies.recipe import RECIPE
-from benchmarks.studies.results import FOLDER, Results, complete
+from benchmarks.studies.results import FOLDER, Results, complete, repeat_one
 from benchmarks.studies.scaling import SCALING
 from benchmarks.studies.sites import SITES
 from benchmarks.studies.skew import SKEW
@@ -96,7 +97,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
-    parser.add_argument("command", choices=("list", "run", "table", "page"))
+    parser.add_argument("command", choices=("list", "run", "repeat", "table", "page"))
     parser.add_argument("studies", nargs="*", metavar="STUDY", help=", ".join(STUDIES))
     parser.add_argument("--at-once", type=int, default=1, help="number of runs at the same time")
     given = parser.parse_args()
@@ -115,7 +116,11 @@ def main() -> None:
         elif given.command == "table":
             head, *rows = study.table(found)
             print(markdown(head, rows))
-        elif given.command == "run" and (given.studies or name not in ONLY_BY_NAME):
+        elif not given.studies and name in ONLY_BY_NAME:
+            continue
+        elif given.command == "repeat":
+            print(f"{name}: {repeat_one(found, study.run)}", flush=True)
+        elif given.command == "run":
             complete(found, study.wanted, study.run, given.at_once, ChainMap(*results.values()))
 
 

@@ -55,6 +55,7 @@ question, followed by the settings of its studies.
 
 ```sh
 python -m benchmarks.studies run NAME --at-once 2    # makes the runs that a study still needs
+python -m benchmarks.studies repeat NAME             # compares one stored run with today's
 python -m benchmarks.studies table NAME              # prints all its scores, rates and bytes
 python -m benchmarks.studies page                    # writes this page and the plots
 ```

@@ -10,6 +10,7 @@ import contextlib
 import io
 import json
 import os
+import random
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
@@ -87,6 +88,15 @@ def complete(
                 key = running.pop(done)
                 results.add(key, done.result())
                 print(f"{key}: {_last_values(results[key])}", flush=True)
+
+
+def repeat_one(results: Results, run: Run) -> str:
+    """Make a stored run again, chosen by a fixed seed; return how its result compares."""
+    key = random.Random(0).choice(sorted(results))
+    stored, again = results[key], json.loads(json.dumps(run(key)))
+    if again == stored:
+        return "equal"
+    return f"differs in {key}\n  stored: {_last_values(stored)}\n  now:    {_last_values(again)}"
 
 
 def simulated(arguments: str) -> dict[str, list[float | None]]:

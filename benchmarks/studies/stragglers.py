@@ -15,12 +15,12 @@ from benchmarks.studies.timings import AWC, TIMINGS, WHERE
 
 STEPS, MORE_STEPS = 600, 750
 USUAL, LONGER = f"{STEPS} steps", f"{MORE_STEPS} steps"
-ALLREDUCE, DEFAULT = "all-reduce", "the default"
+ALLREDUCE, DEFAULT = "all-reduce", "Crossover-SGD"
 ONE_PEER, DELAYED, BOTH = "one peer", "delayed", "one peer, delayed"
 
 
 class Stragglers(Grid):
-    """A grid with one given learning rate, which also shows the steps for the default's loss."""
+    """A grid with one given learning rate, which also shows the steps for Crossover-SGD's loss."""
 
     @property
     def cells(self) -> list[Cell]:
@@ -96,7 +96,7 @@ STRAGGLERS = Stragglers(
             for name in (ONE_PEER, DELAYED, BOTH)
         ),
         Claim(
-            "With 1.25 times the steps, *one peer, delayed* is as accurate as the default.",
+            "With 1.25 times the steps, *one peer, delayed* is as accurate as Crossover-SGD.",
             (BOTH, LONGER),
             (DEFAULT, USUAL),
         ),

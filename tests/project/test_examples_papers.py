@@ -20,7 +20,7 @@ PRESETS = [
 ]
 
 
-def results_of(program, ranks, runs, folder, common):
+def results_of(program, ranks, runs, folder, common, *, trains=True):
     """Return the output of these runs in one job, and the figure with which each ends."""
     lines = [f"{run} {common} --small --output {shlex.quote(f'{folder / run}')}" for run in runs]
     environ = with_packages("transformers", "pandas", "scipy", "sklearn")
@@ -29,7 +29,8 @@ def results_of(program, ranks, runs, folder, common):
     assert done.out.count("the authors report") == len(runs), done.text
     assert "could not find out whether" not in done.text
     assert done.out.count(" trains on ") == len(runs), done.text
-    assert re.search(r"loss .*, [\d,]+ (images|rows)/s, \d+% waiting for data", done.out), done.out
+    speed = re.search(r"loss .*, [\d,]+ (images|rows)/s, \d+% waiting for data", done.out)
+    assert bool(speed) == trains, done.out
     return done.out, [*map(float, re.findall(r"model, (?:top-1|test loss) ([\d.]+)", done.out))]
 
 
@@ -55,13 +56,16 @@ def test_resnet_under_pytorch(tmp_path):
 @pytest.mark.slow
 @needs("keras", "3.5", "the ring shuffle")
 def test_resnet_under_keras(tmp_path):
-    out, accuracies = results_of(
-        "keras_resnet50", 2, [*PRESETS, PRESETS[0]], tmp_path, "--epochs 2"
-    )
+    out, accuracies = results_of("keras_resnet50", 2, PRESETS, tmp_path, "--epochs 2")
     assert min(accuracies) > 35, f"guessing gives 10\n{out}"
-    assert out.count("epoch 2:") == len(PRESETS), "the last run has resumed"
-    assert out.count("Resuming") == 1
-    assert accuracies[-1] == accuracies[0]
+    assert out.count("epoch 2:") == len(PRESETS)
+
+    out, resumed = results_of(
+        "keras_resnet50", 2, PRESETS[:1], tmp_path, "--epochs 2", trains=False
+    )
+    assert "Resuming" in out
+    assert "epoch 2:" not in out
+    assert resumed == accuracies[:1]
 
 
 @pytest.mark.release

@@ -1,4 +1,4 @@
-"""The figures of Results come from the files of the one command."""
+"""The manual's figures come from the stored files, and those from clean commits."""
 
 import argparse
 import subprocess
@@ -7,8 +7,7 @@ import pytest
 
 from benchmarks.calls import comparison as calls
 from benchmarks.curve.report import ms, ratio
-from benchmarks.figures.parts import PARTS
-from benchmarks.figures.tables import TABLES
+from benchmarks.figures import TABLES
 from benchmarks.race import saving
 from benchmarks.race.saving import RESULTS, ROOT, load
 from benchmarks.real_size import comparison as real_size
@@ -16,22 +15,17 @@ from tools.tables import outdated
 
 
 @pytest.mark.prose
-def test_the_pages_show_the_saved_figures():
-    assert not list(outdated(TABLES | calls.TABLES)), "run: make results ARGS=--only"
+def test_the_pages_show_each_saved_table_once():
+    assert not list(outdated(TABLES)), "run: make results"
     names = "README.md", "docs/reference/results.md", "benchmarks/README.md"
     pages = "".join((ROOT / name).read_text() for name in names)
     assert [name for name in TABLES if pages.count(f"<!-- table: {name} -->") != 1] == []
 
 
-def test_all_files_are_from_the_one_command_at_a_clean_commit():
+def test_every_saved_file_has_a_table_and_a_clean_commit():
     saved = {path.stem for path in RESULTS.glob("*.json")}
-    # These have commands of their own, and their tables are shown once they are measured.
-    assert saved - {*real_size.FURTHER_TABLES} == {*PARTS, real_size.STEM, calls.STEM}
-    abouts = {stem: load(stem)["about"] for stem in saved}
-    assert {len(about["commit"]) for about in abouts.values()} == {12}
-    for name in PARTS:
-        words = abouts[name]["command"].replace("--inside", "").split()
-        assert " ".join(words) == f"python -m benchmarks.{PARTS[name]} --save {name}"
+    assert saved == {real_size.STEM, calls.STEM}
+    assert {len(load(stem)["about"]["commit"]) for stem in saved} == {12}
 
 
 def test_a_cell_has_the_mean_and_its_spread():

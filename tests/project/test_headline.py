@@ -22,15 +22,9 @@ from benchmarks.headline.entrants import (
 from benchmarks.headline.runs import append_run, as_json, counted_pairs, missing, read_runs
 from benchmarks.headline.tasks import FINE_TUNING
 from benchmarks.race.saving import ROOT
-from tools.tables import outdated
 
 
-@pytest.mark.prose
-def test_the_pages_show_the_saved_runs_of_clean_commits():
-    assert not outdated(report.TABLES), "run: make results ARGS=--only"
-    assert "<!-- table: headline -->" in (ROOT / "README.md").read_text()
-    for name in ("fine_tuning", "from_scratch"):
-        assert f"<!-- table: {name} -->" in (ROOT / "docs/reference/results.md").read_text()
+def test_the_saved_runs_are_of_clean_commits():
     for saved in read_runs(report.RUNS):
         assert len(saved["about"]["commit"]) == 12
 

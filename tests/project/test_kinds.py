@@ -27,7 +27,6 @@ from benchmarks.kinds.seconds import LAG, speed_up, timed_cases
 from benchmarks.papers.cases import Case, read_runs, store_run
 from benchmarks.papers.entrants import DEFAULT
 from gossip_hvd.auto.steps_needed import LONG_RUN_STEPS
-from tools.tables import outdated
 
 CHOICES = [["allreduce", 4], ["accurate", 100], ["five-levels", LONG - 104]]
 
@@ -38,11 +37,6 @@ def made_up_runs(kind, losses):
         case: {"loss": losses.get((case.entrant, case.steps), 1.0), "choices": CHOICES}
         for case in simulated_cases(kind)
     }
-
-
-@pytest.mark.prose
-def test_the_pages_show_the_stored_runs():
-    assert not outdated(report.TABLES), "run: make results ARGS=--only"
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -1,4 +1,4 @@
-"""The comparisons of ``make papers``: their arithmetic, their stored runs, and their pages."""
+"""The comparisons of ``make papers``: their arithmetic and their stored runs."""
 
 import json
 
@@ -7,17 +7,7 @@ import pytest
 from benchmarks.papers import __main__ as command
 from benchmarks.papers import late_machines, launch, slow_link
 from benchmarks.papers.cases import Case, read_runs, times_of
-from benchmarks.papers.entrants import AUTO, DELAYED_INT4, MODEL_BYTES
-from benchmarks.race.saving import ROOT
-from tools.tables import outdated
-
-
-@pytest.mark.prose
-def test_the_pages_show_the_stored_runs():
-    assert not outdated(command.TABLES), "run: make results ARGS=--only"
-    names = "README.md", "docs/reference/results.md", "benchmarks/README.md"
-    pages = "".join((ROOT / name).read_text() for name in names)
-    assert [name for name in command.TABLES if pages.count(f"<!-- table: {name} -->") != 1] == []
+from benchmarks.papers.entrants import AUTO, MODEL_BYTES
 
 
 def test_late_machines_are_compared_with_horovods_run_with_the_same_delays():
@@ -25,7 +15,7 @@ def test_late_machines_are_compared_with_horovods_run_with_the_same_delays():
     for theirs, ours in zip(row.cases("Horovod"), row.cases(row.entrant), strict=True):
         seconds, accuracy = (runs[theirs][name][-1] for name in ("seconds", "accuracy"))
         runs[ours] = {"seconds": [seconds / 2], "accuracy": [accuracy - 0.01]}
-    assert "| stalls | **2.00 ±0.00** | 1.00 ±0.00 |" in late_machines.report(runs)
+    assert "| stalls | **2.00** | 1.00 |" in late_machines.report(runs)
 
 
 def test_each_case_has_one_run_on_a_clean_commit():
@@ -48,18 +38,16 @@ def test_the_whole_run_has_the_first_step_and_the_merge_and_a_later_step_has_nei
 
 def test_a_row_has_the_speed_up_of_whole_runs_and_the_paired_difference_in_accuracy():
     def run_of(case):
-        ours = case.entrant in (AUTO, DELAYED_INT4)
-        accuracy = 0.8 + case.seed / 100 - 0.002 * ours
-        seconds = 100 if ours else 400 if case.megabits else 1
-        loss = 0.5 if ours else 0.49
-        if case.steps == slow_link.LONGER:
-            seconds, loss = 120, 0.48
+        is_behind = case.entrant != slow_link.BASELINE
+        accuracy = 0.8 + case.seed / 100 - 0.002 * is_behind
+        seconds = 100 if case.entrant == slow_link.OURS else 400 if case.megabits else 1
+        loss = 0.51 if is_behind else 0.5
         return {"seconds": [seconds], "accuracy": [accuracy], "loss": loss, "later_step": 0.25}
 
     table = slow_link.report({case: run_of(case) for case in slow_link.cases()})
-    assert f"| {AUTO} | 100 | 4.00 | 82.80 (−0.20 ±0.00) | 0.500 | 250 |" in table
-    assert "| PowerSGD, rank 2 | *488* | 0.82 |" in table, "50 steps in 400 s, and 350 of 250 ms"
-    assert "after 440 steps and 110 s, which is **3.64 times as soon**" in table
+    assert f"| {slow_link.OURS} | −0.20 | +2.0 | 100 | 4.00 |" in table
+    # 50 steps in 400 s, and 350 of 250 ms
+    assert "| PowerSGD, rank 2 | −0.20 ±0.00 | +2.0 ±0.0 | *488* | 0.82 |" in table
 
 
 def test_a_trial_is_described_by_words():

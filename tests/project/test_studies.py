@@ -16,7 +16,7 @@ from benchmarks.studies.claims import Interval, student
 from benchmarks.studies.contraction import GRAPHS, Contraction
 from benchmarks.studies.grid import Claim, Grid, next_power
 from benchmarks.studies.late import LATE, Directions
-from benchmarks.studies.results import FOLDER, Results
+from benchmarks.studies.results import FOLDER, Results, repeat_one
 from benchmarks.studies.sparse import SPARSE_IMAGES
 from benchmarks.studies.sparse_rivals import PowerSGD, SparseLoCo
 from benchmarks.studies.sparse_scaling import SCALING_TEXT
@@ -207,3 +207,11 @@ def test_every_study_answers_one_question_and_says_if_seeds_were_added() -> None
     assert sorted(" ".join(page.QUESTIONS.values()).split()) == sorted(STUDIES)
     marked = {name for name, study in STUDIES.items() if "results of the first" in study.about}
     assert marked == set(page.SEEDS_ADDED)
+
+
+def test_a_repeated_run_is_compared_with_the_stored_one(tmp_path: Path) -> None:
+    results = Results(tmp_path / "study.json")
+    results.add("seed 1", {"loss": [2.0, 1.0]})
+    assert repeat_one(results, lambda key: {"loss": (2.0, 1.0)}) == "equal"
+    other = repeat_one(results, lambda key: {"loss": [2.0, 1.5]})
+    assert other == "differs in seed 1\n  stored: loss 1.0\n  now:    loss 1.5"

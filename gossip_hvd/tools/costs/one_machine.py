@@ -20,7 +20,7 @@ STEP_OVERHEAD = 0.02
 
 The predictions of single steps leave them out, since they hardly change the order of the choices.
 This is a low estimate of what ``attach`` adds to one machine's step for a model of a few megabytes,
-on a fast link and with a core for each rank (``benchmarks/results/step-cost.json``).
+on a fast link and with a core for each rank (``benchmarks/step_cost.py``).
 """
 
 
