@@ -414,18 +414,13 @@ def _fewer_bits(method: Method, timing: str, recipe: str | None) -> str:
     return ""
 
 
-def require_reducible(hvd: Any, op: Any, predivide: float, passes: int, *, world: bool) -> None:
-    """Check Horovod's arguments for gradients; ``world``: whether the process set is all ranks.
+def require_reducible(hvd: Any, op: Any, predivide: float, passes: int) -> None:
+    """Check Horovod's arguments for gradients.
 
     Raises:
         ConfigError: for what is ours to refuse.
         ValueError: for what Horovod refuses too.
     """
-    if not world:
-        raise ConfigError(
-            "process_set: gradients are averaged over this rank's node; choose nodes with "
-            "init(node_size=…) instead."
-        )
     try:
         reduction(hvd, op, OF_A_NODE, "the gradients of a node")
     except ValueError as error:

@@ -33,6 +33,7 @@ from gossip_hvd.adapter.options import (
     specified,
     with_shared_options,
 )
+from gossip_hvd.adapter.subsets import require_plain_horovod
 from gossip_hvd.adapter.variables.training import VariablesTraining, Wrapping
 from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.errors import ConfigError
@@ -94,7 +95,8 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
         num_groups: in how many groups gradients are averaged, each as one operation; 0 leaves the
             choice to the library.
         groups: in place of ``num_groups``: a number, or lists of variables that form the groups.
-        process_set: Horovod's argument; only the set of all ranks is accepted.
+        process_set: the ranks that train these variables; by default all. With fewer, the result
+            is Horovod's own tape, which takes only Horovod's arguments.
         scale_local_gradients: Horovod's argument; without effect, because no gradient stays local.
         segments: the parts of the model that are exchanged with different nodes: ``"blocks"`` for
             the model's own blocks, ``"one"`` for the whole model, a number of equally large parts,
@@ -119,15 +121,6 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
         >>> float(tape.gradient(loss, weight))
         6.0
     """
-    how = node_average(
-        TensorFlow(),
-        compression=compression,
-        op=op,
-        predivide=gradient_predivide_factor,
-        sparse_as_dense=sparse_as_dense,
-        groups=num_groups if groups is None else groups,
-        process_set=process_set,
-    )
     options |= specified(
         recipe=recipe,
         lr_correction=lr_correction,
@@ -137,6 +130,19 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
         staleness=staleness,
         nan_policy=nan_policy,
         seed=seed,
+    )
+    if process_set not in (None, horovod.global_process_set):
+        require_plain_horovod(options | specified(method=method))
+        first = gradtape, device_dense, device_sparse, compression, sparse_as_dense, op
+        last = gradient_predivide_factor, num_groups, groups, process_set, scale_local_gradients
+        return horovod.DistributedGradientTape(*first, *last)
+    how = node_average(
+        TensorFlow(),
+        compression=compression,
+        op=op,
+        predivide=gradient_predivide_factor,
+        sparse_as_dense=sparse_as_dense,
+        groups=num_groups if groups is None else groups,
     )
     chosen, engine, start = choose(method, options, segments=segments)
     if reason := why_no_tape(chosen, engine.timing):

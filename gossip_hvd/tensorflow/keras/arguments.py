@@ -46,8 +46,12 @@ def node_average(
     """
     hvd = framework.hvd
     op = hvd.Average if op is None else op
-    world = process_set is None or process_set == hvd.global_process_set
-    require_reducible(hvd, op, predivide, passes, world=world)
+    if process_set not in (None, hvd.global_process_set):
+        raise ConfigError(
+            "process_set: this optimizer trains with all ranks. For some of them, give the set to "
+            "a DistributedGradientTape; init(node_size=…) chooses the nodes of gossip."
+        )
+    require_reducible(hvd, op, predivide, passes)
     if not isinstance(groups, int):
         groups = tuple(tuple(framework.key(v) for v in group) for group in groups)
         flat = [key for group in groups for key in group]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import warnings
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, cast
 
 import horovod.torch as horovod
 import torch
@@ -19,12 +19,14 @@ from gossip_hvd.adapter.options import (
     specified,
     with_shared_options,
 )
+from gossip_hvd.adapter.subsets import require_plain_horovod
 from gossip_hvd.buffer.blocks import BLOCKS, Segments
+from gossip_hvd.failures.waits import waiting
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
 from gossip_hvd.torch.core.hooks.compiler import keep_compiler_out
 from gossip_hvd.torch.core.operations import dtensors
-from gossip_hvd.torch.core.operations.process_sets import is_world
+from gossip_hvd.torch.core.operations.process_sets import is_world, known_to_horovod
 from gossip_hvd.torch.core.reduction.gradients import Named
 from gossip_hvd.torch.core.reduction.reducers import ReductionOptions
 from gossip_hvd.torch.core.step.distributing import distribute, named_of, require_plain
@@ -78,8 +80,8 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         groups: which gradients are averaged in one operation: a number of groups, or lists of
             parameters.
         sparse_as_dense: whether to convert sparse gradients to dense ones.
-        process_set: Horovod's argument; only all ranks are accepted. ``init(node_size=…)`` says
-            which ranks form a node.
+        process_set: the ranks that train this model; by default all. With fewer, the result is
+            Horovod's own optimizer, which takes none of the following arguments.
         segments: the parts of the model that each get a peer of their own: ``"blocks"`` (the
             model's own blocks), ``"one"``, a number of equal parts, a function that maps a
             parameter's name to that of its segment, or a dictionary of lists of names.
@@ -109,9 +111,22 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
     session.current()
     keep_compiler_out()
     require_plain(optimizer)
-    # Horovod's arguments concern the node.
-    world = is_world(process_set)
-    require_reducible(horovod, op, gradient_predivide_factor, backward_passes_per_step, world=world)
+    options |= specified(
+        recipe=recipe,
+        lr_correction=lr_correction,
+        timing=timing,
+        wire_dtype=wire_dtype,
+        bits=bits,
+        staleness=staleness,
+        nan_policy=nan_policy,
+        seed=seed,
+    )
+    if not is_world(process_set):
+        unused = find_unused_parameters or None
+        require_plain_horovod(options | specified(method=method, find_unused_parameters=unused))
+        how = compression, backward_passes_per_step, op, gradient_predivide_factor, num_groups
+        return _of_subset(optimizer, process_set, named_parameters, *how, groups, sparse_as_dense)
+    require_reducible(horovod, op, gradient_predivide_factor, backward_passes_per_step)
     dtensors.reshard(dtensors.fsdp_modules())
     given_names = None if named_parameters is None else list(named_parameters)
     named = named_of(optimizer, given_names)
@@ -124,22 +139,26 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         _groups_of(named, num_groups, groups),
         find_unused_parameters=bool(find_unused_parameters),
     )
-    # Ours concern what happens between nodes; the method must suit the optimizer.
-    options |= specified(
-        recipe=recipe,
-        lr_correction=lr_correction,
-        timing=timing,
-        wire_dtype=wire_dtype,
-        bits=bits,
-        staleness=staleness,
-        nan_policy=nan_policy,
-        seed=seed,
-    )
     offered = given_names or []
     distribute(
         TorchGossip, optimizer, named, offered, reduction, method, segments, weight_copies, options
     )
     return optimizer
+
+
+def _of_subset(optimizer: Any, process_set: Any, *arguments: Any) -> torch.optim.Optimizer:
+    """Return Horovod's optimizer for the ranks of a process set, with its waits watched."""
+    members = known_to_horovod(process_set)
+    wrapped = horovod.DistributedOptimizer(optimizer, *arguments, process_set=members)
+    facts = session.current().waits_for(process_set.ranks, "average gradients", travels=True)
+    unwatched = wrapped.synchronize
+
+    def synchronize() -> None:
+        with waiting(facts):
+            unwatched()
+
+    wrapped.synchronize = synchronize
+    return cast(torch.optim.Optimizer, wrapped)
 
 
 def _groups_of(named: Sequence[Named], num_groups: int, groups: Any) -> tuple[tuple[str, ...], ...]:

@@ -206,6 +206,13 @@ def test_process_sets_are_added_and_removed_in_scope_world(me: Rank) -> None:
     if included:
         total = hvd.allreduce(tf.constant([float(me.rank)]), op=hvd.Sum, process_set=some)
         np.testing.assert_array_equal(total, [3.0])
+    weight = tf.Variable(1.0)
+    with tf.GradientTape() as tape:
+        loss = weight * me.rank
+    with pytest.raises(ConfigError, match="takes no bits"):
+        hvd.DistributedGradientTape(tape, process_set=some, bits=8)
+    (gradient,) = hvd.DistributedGradientTape(tape, process_set=some).gradient(loss, [weight])
+    assert float(gradient) == (1.5 if included else me.rank)
     with pytest.raises(ConfigError, match="all ranks take part"):
         hvd.broadcast_object(0, process_set=some)
     assert hvd.remove_process_set(some)

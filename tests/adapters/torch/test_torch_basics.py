@@ -11,6 +11,7 @@ from rank import Rank
 from ranks import ALL, ALONE, BOTH_SCOPES, Job, on_ranks
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.errors import ConfigError
 
 QUESTIONS = (
     hvd.rank,
@@ -143,6 +144,31 @@ def test_init_with_a_communicator_makes_it_the_world(me: Rank) -> None:
     assert (hvd.rank(), hvd.size(), hvd.nodes()) == (me.rank // 2, 2, 1)
     hvd.shutdown()
     half.Free()
+
+
+@on_ranks([Job(4, "world", 2)], bare=True)
+def test_an_optimizer_of_a_process_set_averages_over_that_set(me: Rank) -> None:
+    def step(process_set, **options) -> float:
+        weight = torch.nn.Parameter(torch.zeros(()))
+        plain = torch.optim.SGD([weight], lr=1.0)
+        optimizer = hvd.DistributedOptimizer(plain, process_set=process_set, **options)
+        (weight * 2**me.rank).backward()
+        optimizer.step()
+        return -weight.item()
+
+    even = hvd.ProcessSet([0, 2])
+    hvd.init(process_sets=[even], horovod_scope="world", node_size=2)
+    assert step(even) == [2.5, 2, 2.5, 8][me.rank]
+    assert step(even, op=hvd.Sum) == [5, 2, 5, 8][me.rank]
+    assert step(hvd.node_process_set()) == [1.5, 6][me.node]
+    with pytest.raises(ConfigError, match="takes no method"):
+        step(even, method="crossover")
+    with pytest.raises(ConfigError, match="does not know the ranks"):
+        step(hvd.ProcessSet([1, 3]))
+    hvd.shutdown()
+    hvd.init(horovod_scope="node", node_size=2)
+    with pytest.raises(ConfigError, match="horovod_scope='world'"):
+        step(hvd.add_process_set([0, 2]))
 
 
 @on_ranks([Job(4, "world", 2)], bare=True)

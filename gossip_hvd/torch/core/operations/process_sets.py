@@ -114,6 +114,22 @@ def horovod_set(current: Session, process_set: Any) -> Any:
     return process_set if _registered(process_set) < NOT_HOROVODS else None
 
 
+def known_to_horovod(process_set: Any) -> Any:
+    """Return Horovod's set of some ranks in scope ``world``, also on a rank that is not in it.
+
+    Raises:
+        ConfigError: if Horovod has no such set.
+    """
+    if isinstance(process_set, NodeProcessSet):
+        return process_set.set_of_horovod
+    if process_set.process_set_id is None or process_set.process_set_id >= NOT_HOROVODS:
+        raise ConfigError(
+            f"process_set: Horovod does not know the ranks {process_set.ranks} as a set. Pass it "
+            "to init(process_sets=[…]), or pass process_sets='dynamic' before add_process_set."
+        )
+    return process_set
+
+
 def has_own_operations(process_set: Any) -> bool:
     """Return whether this library's operations know a process set; equal on all its ranks."""
     current = session.current()
