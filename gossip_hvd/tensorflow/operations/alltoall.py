@@ -12,6 +12,7 @@ from gossip_hvd.tensorflow.operations.dispatch import (
     countable,
     differentiable,
     horovod_arguments,
+    integers,
     tensor_of,
     with_rows,
     world_operation,
@@ -55,7 +56,7 @@ def alltoall(
 
     def by_horovod(inputs: Sequence[Any]) -> list[Any]:
         which = horovod_arguments("alltoall", name, ignore_name_scope, process_set)
-        sent, equal = countable(inputs[0], "alltoall"), tf.constant([], tf.int32)
+        sent, equal = countable(inputs[0], "alltoall"), integers((), tf.int32)
         rows, received = horovod.alltoall(sent, *(given or [equal]), **which)
         return [countable(rows, "the result of alltoall"), received]
 

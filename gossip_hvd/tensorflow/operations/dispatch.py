@@ -11,7 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from contextvars import ContextVar
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -42,7 +42,7 @@ FEW = 1 << 12
 """Elements up to which this library reduces a tensor in less time than one of Horovod's cycles."""
 
 checks_sizes: ContextVar[bool] = ContextVar("checks_sizes", default=True)
-"""False while an operation is traced whose sizes ``horovod_first`` checks."""
+"""False during an operation whose sizes ``horovod_first`` checks."""
 
 _traced: WeakKeyDictionary[Any, Counter[Hashable]] = WeakKeyDictionary()
 
@@ -179,14 +179,17 @@ def horovod_answers(process_set: Any, tensors: Sequence[Any], op: Any = None) ->
         return False
     if op == horovod.Adasum:
         return True
+    on_gpus = has_gpu_operations()
+    if op is None and not on_gpus:
+        return False
     if tensors[0].dtype not in HOROVODS_DTYPES or len({*dtypes_of(tensors)}) > 1:
         return False
     sizes = [tensor.shape.num_elements() or 0 for tensor in tensors]
     if op is not None and max(sizes) > counting.MOST:
         return False
-    if has_gpu_operations():  # Horovod's ``join`` makes its zeros on one kind of device.
+    if on_gpus:  # Horovod's ``join`` makes its zeros on one kind of device.
         return all("CPU" not in tensor.device for tensor in tensors)
-    return op is not None and not (tf.executing_eagerly() and len(sizes) == 1 and sizes[0] <= FEW)
+    return not (tf.executing_eagerly() and len(sizes) == 1 and sizes[0] <= FEW)
 
 
 def has_gpu_operations() -> bool:
@@ -279,6 +282,14 @@ def tensor_of(value: Any) -> Any:
     return tf.convert_to_tensor(value)
 
 
+def integers(values: tuple[int, ...], dtype: Any) -> Any:
+    """Return a constant vector; outside a graph it is kept, since making it takes 0.1 ms."""
+    return _kept(values, dtype) if tf.executing_eagerly() else tf.constant(values, dtype)
+
+
+_kept = lru_cache(maxsize=256)(tf.constant)
+
+
 def dtypes_of(tensors: Sequence[Any]) -> list[Any]:
     """The dtypes of tensors."""
     return [tensor.dtype for tensor in tensors]
@@ -322,10 +333,10 @@ def differentiable(
 
 def countable(tensor: Any, what: str) -> Any:
     """The tensor as Horovod's input, unless it is too large; a graph may look as it runs."""
-    tensor, elements = not_constant(tensor), tensor.shape.num_elements()
+    tensor = not_constant(tensor)
     if not checks_sizes.get():
         return tensor
-    if elements is None:
+    if (elements := tensor.shape.num_elements()) is None:
         fits = tf.size(tensor, tf.int64) <= counting.MOST
         check = tf.raw_ops.Assert(condition=fits, data=[counting.too_many(what, "too many")])
         with tf.control_dependencies([check]):

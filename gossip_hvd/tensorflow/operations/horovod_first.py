@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -24,6 +26,7 @@ from gossip_hvd.tensorflow.operations.dispatch import (
     dtypes_of,
     has_gpu_operations,
     horovod_answers,
+    integers,
     traced_name,
     unless_refused,
 )
@@ -31,6 +34,9 @@ from gossip_hvd.tensorflow.operations.dispatch import (
 ByHorovod = Callable[[Sequence[Any]], list[Any]]
 ByLibrary = Callable[..., list[Any]]
 """Also takes the argument ``after`` of ``world_operation``."""
+
+CACHED = ("allgather", "alltoall")
+"""The operations, apart from all-reduces, that Horovod repeats without asking its coordinator."""
 
 ATTRIBUTE = "_gossip_hvd_roll_call"
 """Of a graph that has a ``RollCall``."""
@@ -61,15 +67,21 @@ def horovod_first(
         return by_library(tensors)
     if not tf.executing_eagerly():
         return _in_graph(name or traced_name(f"{kind}.ranks"), tensors, by_horovod, by_library)
-    if kind != "broadcast":
-        return _gather_now(kind, tensors[0], by_horovod, by_library)
-    if not FEW < tensors[0].shape.num_elements() <= counting.MOST:
-        return by_library(tensors)
-    return unless_refused(kind, tensors, lambda: by_horovod(tensors), lambda: by_library(tensors))
+    token = checks_sizes.set(False)
+    try:
+        if kind in CACHED:
+            return _gather_now(kind, tensors[0], by_horovod, by_library)
+        size = prod(tensors[0].shape)  # It is equal on all ranks.
+        if size > counting.MOST or (kind == "broadcast" and size <= FEW):
+            return by_library(tensors)
+        ways = partial(by_horovod, tensors), partial(by_library, tensors)
+        return unless_refused(kind, tensors, *ways)
+    finally:
+        checks_sizes.reset(token)
 
 
 def _gather_now(kind: str, tensor: Any, by_horovod: ByHorovod, by_library: ByLibrary) -> list[Any]:
-    """Gather or scatter outside a graph, where all operations of a kind have one name.
+    """Gather or exchange rows outside a graph, where all operations of a kind have one name.
 
     Horovod would find that name in its cache, and wait for the rows of a rank that has joined. So
     each tensor gets further dimensions of length 1, until it has another number than the last one.
@@ -81,10 +93,11 @@ def _gather_now(kind: str, tensor: Any, by_horovod: ByHorovod, by_library: ByLib
     last[kind] = len(shape) + len(padding)
 
     def attempt() -> list[Any]:
-        if tensor.shape.num_elements() * world.size > counting.MOST:
+        if prod(shape) * world.size > counting.MOST:
             return by_horovod([tf.zeros([shape[0], world.rank + 2, 0])])
-        rows, *others = by_horovod([tf.raw_ops.Reshape(tensor=tensor, shape=shape + padding)])
-        return [tf.raw_ops.Reshape(tensor=rows, shape=[rows.shape[0], *shape[1:]]), *others]
+        padded = tf.raw_ops.Reshape(tensor=tensor, shape=integers((*shape, *padding), tf.int64))
+        rows, *others = by_horovod([padded])
+        return [tf.raw_ops.Squeeze(input=rows, axis=[*range(-len(padding), 0)]), *others]
 
     def repeat() -> list[Any]:
         del last[kind]  # A rank that has been in ``join`` has counted differently.
@@ -114,14 +127,16 @@ class RollCall:
         """Add it to the graph; it waits for these tensors, since the data may end before."""
         count = blocking_call()
 
-        def call(*arrays: Any) -> np.bool_:
+        def call(*sizes: Any) -> np.bool_:
             ranks = session.current().world.size
-            fits = max(self.largest, *map(np.size, arrays)) * ranks <= counting.MOST
+            fits = max([self.largest, *map(int, sizes)]) * ranks <= counting.MOST
             vote, name = np.array([fits], np.int32), f"{min(self.names)}.ranks"
             return np.bool_(count("allreduce", [vote], name, {"op": "sum"})[0] == ranks)
 
-        with tf.device("/cpu:0"):
-            answer = tf.numpy_function(call, tensors, tf.bool, stateful=True)
+        # Python would get a copy of each tensor.
+        sizes = [tf.size(one, tf.int64) for one in tensors if not one.shape.is_fully_defined()]
+        with tf.control_dependencies(tensors), tf.device("/cpu:0"):
+            answer = tf.numpy_function(call, sizes, tf.bool, stateful=True)
         self.is_possible = tf.reshape(answer, [])
 
 

@@ -10,7 +10,7 @@ import numpy as np
 import tensorflow as tf
 
 from gossip_hvd.collectives.script_calls import ScriptCalls
-from gossip_hvd.failures.waits import Facts, waiting
+from gossip_hvd.failures.waits import Facts, LazyFacts, waiting
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.host_calls import in_xla
 from gossip_hvd.tensorflow.traced_lines import traced_line
@@ -33,7 +33,9 @@ def watched(what: str, inputs: Sequence[Any], compute: Callable[[], list[Any]]) 
     if tf.executing_eagerly():
         current = session.current()
         place = current.operations.count_horovod_request()
-        facts = place.added_to(_facts(what, travels=False)) if place else _facts(what)
+        facts = LazyFacts(
+            lambda: place.added_to(_facts(what, travels=False)) if place else _facts(what)
+        )
         try:
             with current.service(ScriptCalls).timed(), waiting(facts):
                 return compute()
