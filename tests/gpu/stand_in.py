@@ -219,7 +219,7 @@ def late_handles() -> Iterator[None]:
     is_in_place = NodeReduction._is_in_place
 
     def is_late(launched) -> bool:
-        return bool(launched.handles) and hasattr(horovod, "rocm_built")
+        return launched.handle is not None and hasattr(horovod, "rocm_built")
 
     def launching(self, bundle):
         launch(self, bundle)

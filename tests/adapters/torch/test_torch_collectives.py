@@ -510,7 +510,7 @@ def test_more_sparse_rows_than_mpi_counts_are_refused(me: Rank) -> None:
         patch.setattr(counting, "MOST", 399)
         table(torch.arange(1)).sum().backward()
         optimizer.zero_grad()
-        with pytest.raises(ValueError, match=r"sparse gradient .* 400 elements"):
+        with pytest.raises(ValueError, match=r"sparse gradient .* 408 elements"):
             table(torch.arange(2)).sum().backward()
 
 

@@ -531,7 +531,7 @@ def test_nccl_buckets_are_collected_without_the_host(nccl: bool, monkeypatch: An
     reduction = mock.Mock(_under_way=deque(), _is_in_place=lambda _: False, _host=None)
     reduction._collect = lambda one: collected.append(one.wait(None))
     for bucket in range(3):
-        reduction._under_way.append(gradients.Launched((bucket,), [], [(torch.ones(1), None)]))
+        reduction._under_way.append(gradients.Launched(bucket, [], [(torch.ones(1), None)]))
         NodeReduction._announce(reduction, wait=False)
         assert ordered == [*range(bucket * nccl)]
         assert len(collected) == reduction._listener().ready.call_count == bucket * nccl

@@ -749,6 +749,25 @@ class Scaled(torch.nn.Module):
         return self.scale * (self.words(x) if words else torch.ones_like(self.words(x)).detach())
 
 
+@on_ranks([Job(2, "auto", 2)])
+def test_sparse_rows_of_any_dtype_and_width_arrive_whole(me: Rank) -> None:
+    def gradient_of(rank: int, shape: tuple[int, ...], dtype: torch.dtype) -> torch.Tensor:
+        dense = torch.zeros(shape, dtype=dtype)
+        dense[rank : 3 * rank] = 2.0  # Rank 0 has no rows.
+        dense[-1] = 6.0 * rank
+        return dense
+
+    kinds = (torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.complex64)
+    for dtype in kinds:
+        for shape, dims in (((5,), 1), ((5, 3), 1), ((5, 3), 2), ((5, 2, 3), 1)):
+            table = torch.nn.Parameter(torch.zeros(shape, dtype=dtype))
+            optimizer = hvd.DistributedOptimizer(torch.optim.SGD([table], lr=1.0))
+            table.grad = gradient_of(me.rank, shape, dtype).to_sparse(dims)
+            optimizer.synchronize()
+            assert table.grad.sparse_dim() == dims
+            assert torch.equal(table.grad.to_dense(), gradient_of(1, shape, dtype) / 2)
+
+
 @on_ranks(TWO_BY_TWO)
 def test_a_rank_without_a_sparse_gradient(me: Rank) -> None:
     models = [Scaled(True), Scaled(False)]

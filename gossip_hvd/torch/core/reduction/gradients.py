@@ -26,6 +26,8 @@ BUCKET = 25 << 20
 """The bytes that one operation reduces under ``attach``. It is DDP's bucket size, since gloo
 and NCCL fuse no operations."""
 
+_NOT_YET = object()
+
 
 @dataclass
 class Bundle:
@@ -49,29 +51,28 @@ class Launched:
     """One operation under way.
 
     Attributes:
-        handles: Horovod's; indices and values of a sparse gradient have one each, and a node of
-            one rank has none.
+        handle: Horovod's; None on a node of one rank.
         members: whose gradients it reduces.
-        prepared: of each, what is reduced in place and how it was compressed; none without handles.
+        prepared: of each, what is reduced in place and how it was compressed; may be empty.
         flat: their gradients as one tensor, if that alone is prepared and reduced.
         collected: whether its results are in ``grad``.
         streams: of its GPU, if the side stream has these results, and not the program's; or None.
         error: what it has raised during backward.
     """
 
-    handles: tuple[Any, ...]
+    handle: Any
     members: list[Named]
     prepared: list[tuple[torch.Tensor, Any]]
     flat: torch.Tensor | None = None
     collected: bool = False
     streams: Streams | None = None
     error: Exception | None = None
-    _results: list[Any] | None = None
+    _result: Any = _NOT_YET
     _lock: threading.Lock = field(default_factory=threading.Lock)  # A handle gives its result once.
 
     def orders_streams(self) -> bool:
         """Return whether a GPU's stream can wait for it while the host goes on, as with NCCL."""
-        orders = getattr(horovod, "orders_streams", None) if self.handles else None
+        orders = getattr(horovod, "orders_streams", None) if self.handle is not None else None
         return bool(orders and orders(self.prepared[0][0]))  # Horovod's own wait blocks the host.
 
     def has_ended(self, *, in_stream: bool = False) -> bool:
@@ -80,26 +81,26 @@ class Launched:
         Args:
             in_stream: let the current stream wait for it instead; see ``orders_streams``.
         """
-        if not self.handles:
+        if self.handle is None:
             return True
-        if self._results is None and self.error is None and self._lock.acquire(blocking=False):
+        if self._result is _NOT_YET and self.error is None and self._lock.acquire(blocking=False):
             try:
-                if self._results is None and (in_stream or all(map(is_done, self.handles))):
-                    self._results = [*map(result_of, self.handles)]
+                if self._result is _NOT_YET and (in_stream or is_done(self.handle)):
+                    self._result = result_of(self.handle)
             except Exception as error:
                 self.error = error
             finally:
                 self._lock.release()
-        return self._results is not None
+        return self._result is not _NOT_YET
 
-    def wait(self, facts: Callable[[], Facts]) -> list[Any]:
-        """What the handles give; ``facts`` says who waits for whom."""
+    def wait(self, facts: Callable[[], Facts]) -> Any:
+        """Return what the handle gives; ``facts`` says who waits for whom."""
         with self._lock:
             if self.error is not None:
                 raise self.error
-            if self._results is None:
-                self._results = [watched(handle, facts) for handle in self.handles]
-            return self._results
+            if self._result is _NOT_YET:
+                self._result = None if self.handle is None else watched(self.handle, facts)
+            return self._result
 
 
 def bundles_of(

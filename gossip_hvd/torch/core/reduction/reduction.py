@@ -388,7 +388,7 @@ class NodeReduction:
         program's stream would then wait for all of it, and nothing would be sent meanwhile.
         """
         streams = listener.streams
-        if streams is None or not (launched.handles and completes_on_device()):
+        if streams is None or launched.handle is None or not completes_on_device():
             return None
         are_dense = all(id(parameter) not in self._sparse for _, parameter in launched.members)
         are_there = all(tensor.device == streams.device for tensor, _ in launched.prepared)
@@ -478,8 +478,8 @@ class NodeReduction:
         self._not_in_fp16 = set()
         for member in misfits:
             prepared = [self._prepare(member, cast(Any, member[1].grad), may_halve=False)]
-            handles = self._begin([(f"{member[0]}.exact", member[1])], prepared, ranks)
-            self._under_way.append(Launched(handles, [member], prepared))
+            handle = self._begin([(f"{member[0]}.exact", member[1])], prepared, ranks)
+            self._under_way.append(Launched(handle, [member], prepared))
 
     def _report_end(self) -> None:
         seconds = self._host_wait.stop() if self._host else None
@@ -597,13 +597,13 @@ class NodeReduction:
                 raise _sparse_in_a_group(rows[0])
             parts = [([member], [one]) for member, one in zip(members, gradients, strict=True)]
         for some, tensors in parts:
-            launched = Launched((), some, [])
+            launched = Launched(None, some, [])
             if (ranks := self._set_of(some[0][1])) is not None:
                 if self._may_flatten(bundle, tensors):
                     launched.flat = flatten(tensors)
                     tensors = [launched.flat]
                 launched.prepared = [*map(self._prepare, some, tensors)]
-                launched.handles = self._begin(some, launched.prepared, ranks)
+                launched.handle = self._begin(some, launched.prepared, ranks)
             elif self._has_own_compressor and not (tensors[0].is_sparse or self._following):
                 launched.prepared = [*map(self._prepare, some, tensors)]  # the mean of one rank
             bundle.launched.append(launched)
@@ -617,8 +617,8 @@ class NodeReduction:
     @in_range(REDUCE)
     def _begin(
         self, members: list[Named], prepared: list[tuple[torch.Tensor, Any]], ranks: Any
-    ) -> tuple[Any, ...]:
-        """Hand gradients to Horovod, for this process set; returns its handles."""
+    ) -> Any:
+        """Hand gradients to Horovod, for this process set; returns its handle."""
         name, tensor = f"{self._reducers.prefix}.{members[0][0]}", prepared[0][0]
         if tensor.is_sparse:
             may_meet_join = self._reducers.may_meet_join(ranks)
@@ -627,8 +627,8 @@ class NodeReduction:
         tensors = [tensor.data for tensor, _ in prepared]
         how = {**self._arguments, "process_set": ranks}
         if len(tensors) == 1:
-            return (hvd.allreduce_async_(tensors[0], name=name, **how),)
-        return (hvd.grouped_allreduce_async_(tensors, name=name, **how),)
+            return hvd.allreduce_async_(tensors[0], name=name, **how)
+        return hvd.grouped_allreduce_async_(tensors, name=name, **how)
 
     def _set_of(self, parameter: torch.Tensor) -> Any:
         """Horovod's set of the ranks that average this gradient; None if nobody else has it."""
@@ -693,23 +693,22 @@ class NodeReduction:
         if launched.collected:
             return
         launched.collected = True
-        results = self._wait(launched)
+        result = self._wait(launched)
         self._require_unchanged(launched)
         if launched.flat is None:
-            self._take_results(launched, results)
+            self._take_results(launched, result)
         else:
             self._unflatten(launched, launched.flat)
 
-    def _take_results(self, launched: Launched, results: list[Any]) -> None:
+    def _take_results(self, launched: Launched, result: Any) -> None:
         copies = []
         for (_, parameter), (tensor, context) in zip(
             launched.members, launched.prepared, strict=False
         ):
             gradient: Any = parameter.grad
             if tensor.is_sparse:
-                indices, values = results
                 divisor = self._process_set.size() if self.options.op == hvd.Average else 1
-                parameter.grad = sparse.added(indices, values, divisor, parameter)
+                parameter.grad = sparse.added(result, divisor, tensor)
             elif id(parameter) in self._not_in_fp16:
                 continue
             elif tensor is not gradient or self._has_own_compressor:
@@ -749,7 +748,7 @@ class NodeReduction:
 
     def _require_unchanged(self, launched: Launched) -> None:
         """Raise ConfigError if the program has written to a gradient that Horovod was given."""
-        if launched.handles and (changed := self._final.changed(launched.members)):
+        if launched.handle is not None and (changed := self._final.changed(launched.members)):
             raise changed_while_reduced(changed[0][0])
 
     def _finish(self, launched: Launched) -> None:
@@ -774,8 +773,8 @@ class NodeReduction:
         return sparse.nothing(parameter, dims)
 
     @in_range(REDUCE)
-    def _wait(self, launched: Launched) -> list[Any]:
-        """What the handles give."""
+    def _wait(self, launched: Launched) -> Any:
+        """Return what its handle gives."""
         if self._host and launched.orders_streams():  # As under DDP, only the GPU waits.
             launched.has_ended(in_stream=True)
         return launched.wait(functools.partial(self._facts, launched.members))

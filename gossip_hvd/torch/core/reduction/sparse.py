@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import prod
 from typing import Any
 
 import torch
@@ -12,13 +13,12 @@ from gossip_hvd.torch.core.operations.backend import countable, horovod, on_supp
 DENSE = 1
 """The kind of a dense gradient; see ``kind_of``."""
 
-FOR_HOROVOD = {torch.bfloat16: torch.float32}
 
+def begin(gradient: torch.Tensor, name: str, process_set: Any, *, may_meet_join: bool) -> Any:
+    """Begin to gather the rows of every rank, and return the handle.
 
-def begin(
-    gradient: torch.Tensor, name: str, process_set: Any, *, may_meet_join: bool
-) -> tuple[Any, Any]:
-    """Begin to gather the rows of every rank; returns the handles of indices and values.
+    A row travels as the bits of its indices and then those of its values, so that one operation
+    gathers both.
 
     Args:
         gradient: sparse, in coordinates.
@@ -27,35 +27,42 @@ def begin(
         may_meet_join: see ``Reducers.may_meet_join``.
     """
     gradient = on_supported_device(gradient.coalesce())
-    values = gradient.values()
-    values = values.to(FOR_HOROVOD.get(values.dtype, values.dtype))
-    indices = gradient.indices().t().contiguous()
+    parts, count = (gradient.indices().t(), gradient.values()), gradient._nnz()
+    word, *widths = _row_format(gradient)
+    words = [_cast_bits(part, word, (count, n)) for part, n in zip(parts, widths, strict=True)]
+    rows = torch.cat(words, dim=1)
     if may_meet_join:  # Only jobs with Horovod can import this module.
         from gossip_hvd.torch.core.operations import handles
 
-        return (
-            handles.begin("allgather", [indices], f"{name}.indices", process_set),
-            handles.begin("allgather", [values], f"{name}.values", process_set),
-        )
-    larger = countable(max(indices, values, key=torch.numel), "the gradient of", name, rows=True)
-    warn_before_gathering(f"the gradient of {name!r}", larger.numel(), len(process_set.ranks))
-    return (
-        horovod.allgather_async(indices, name=f"{name}.indices", process_set=process_set),
-        horovod.allgather_async(values, name=f"{name}.values", process_set=process_set),
-    )
+        return handles.begin("allgather", [rows], f"{name}.rows", process_set)
+    countable(rows, "the gradient of", name, rows=True)
+    warn_before_gathering(f"the gradient of {name!r}", rows.numel(), len(process_set.ranks))
+    return horovod.allgather_async(rows, name=f"{name}.rows", process_set=process_set)
 
 
-def added(
-    indices: torch.Tensor, values: torch.Tensor, divisor: int, parameter: torch.Tensor
-) -> torch.Tensor:
-    """The sum of what was gathered, divided, as a gradient of the parameter."""
-    for part in (indices, values):
-        countable(part, "the node's sparse gradient of shape", parameter.shape, rows=True)
-    values = (values / divisor).to(parameter.dtype)
-    rows = torch.sparse_coo_tensor(
-        indices.t(), values, parameter.shape, device=parameter.device, check_invariants=False
+def added(rows: torch.Tensor, divisor: int, own: torch.Tensor) -> torch.Tensor:
+    """Return the sum of the gathered rows, divided, as a gradient like this rank's ``own``."""
+    countable(rows, "the node's sparse gradient of shape", own.shape, rows=True)
+    (_, cut, _), dims = _row_format(own), own.sparse_dim()
+    indices = _cast_bits(rows[:, :cut], torch.int64, (len(rows), dims))
+    values = _cast_bits(rows[:, cut:], own.dtype, (len(rows), *own.shape[dims:]))
+    total = torch.sparse_coo_tensor(
+        indices.t(), values.div_(divisor), own.shape, device=own.device, check_invariants=False
     )
-    return rows.coalesce()
+    return total.coalesce()
+
+
+def _row_format(gradient: torch.Tensor) -> tuple[torch.dtype, int, int]:
+    """Return the dtype in which a row travels, and its elements for indices and for values."""
+    dims = gradient.sparse_dim()
+    nbytes = prod(gradient.shape[dims:]) * gradient.element_size()
+    return (torch.uint8, 8 * dims, nbytes) if nbytes % 4 else (torch.int32, 2 * dims, nbytes // 4)
+
+
+def _cast_bits(tensor: torch.Tensor, dtype: torch.dtype, shape: tuple[int, ...]) -> torch.Tensor:
+    """Return a copy of a tensor's bits with another dtype and shape."""
+    copy = tensor.detach().clone(memory_format=torch.contiguous_format)
+    return copy.view(-1).view(dtype).view(shape)
 
 
 def nothing(parameter: torch.Tensor, dims: int) -> torch.Tensor:
