@@ -47,6 +47,7 @@ from gossip_hvd.tensorflow.host_calls import refuse_strategy_and_xla
 from gossip_hvd.tensorflow.keras.arguments import node_average
 from gossip_hvd.tensorflow.keras.checked_steps import taped
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
+from gossip_hvd.tensorflow.variable_memory import native
 from gossip_hvd.tensorflow.variables import average_existing
 
 
@@ -97,7 +98,7 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
         groups: in place of ``num_groups``: a number, or lists of variables that form the groups.
         process_set: the ranks that train these variables; by default all. With fewer, the result
             is Horovod's own tape, which takes only Horovod's arguments.
-        scale_local_gradients: Horovod's argument; without effect, because no gradient stays local.
+        scale_local_gradients: Horovod's argument; only Horovod's own tape uses it.
         segments: the parts of the model that are exchanged with different nodes: ``"blocks"`` for
             the model's own blocks, ``"one"`` for the whole model, a number of equally large parts,
             a function from a variable's path to the name of its segment, or a dict from names of
@@ -106,7 +107,7 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
         options: those of the method, such as ``peers``, ``topology`` and ``period``.
 
     Returns:
-        The same tape.
+        The same tape; for some of the ranks a new one, as under Horovod.
 
     Raises:
         ConfigError: for an option that is unknown, cannot work here, or differs between ranks, and
@@ -132,10 +133,12 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
         seed=seed,
     )
     if process_set not in (None, horovod.global_process_set):
-        require_plain_horovod(options | specified(method=method))
+        require_plain_horovod(options | specified(method=method), segments)
+        if isinstance(groups, list):
+            groups = [[*map(native, group)] for group in groups]
         first = gradtape, device_dense, device_sparse, compression, sparse_as_dense, op
         last = gradient_predivide_factor, num_groups, groups, process_set, scale_local_gradients
-        return horovod.DistributedGradientTape(*first, *last)
+        return _taking_keras_variables(horovod.DistributedGradientTape(*first, *last))
     how = node_average(
         TensorFlow(),
         compression=compression,
@@ -155,6 +158,18 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
     gradtape._wrapping = Wrapping(chosen, engine, segments, how, ignored=ignored)
     gradtape._start = start
     return gradtape
+
+
+def _taking_keras_variables(tape: Any) -> Any:
+    """Return Horovod's tape, which by itself knows only the variables of TensorFlow."""
+    own = tape.gradient
+
+    def gradient(target: Any, sources: Any, *args: Any, **kwargs: Any) -> Any:
+        flat = [native(one) if _is_variable(one) else one for one in tf.nest.flatten(sources)]
+        return tf.nest.pack_sequence_as(sources, own(target, flat, *args, **kwargs))
+
+    tape.gradient = gradient
+    return tape
 
 
 class _Distributed:

@@ -94,7 +94,7 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         options: those of the method, such as ``peers``, ``topology`` and ``period``.
 
     Returns:
-        The same optimizer.
+        The same optimizer; for some of the ranks a new one without state, as under Horovod.
 
     Raises:
         ConfigError: for unknown names and options, and on every rank for settings that differ
@@ -123,7 +123,10 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
     )
     if not is_world(process_set):
         unused = find_unused_parameters or None
-        require_plain_horovod(options | specified(method=method, find_unused_parameters=unused))
+        ours = specified(method=method, weight_copies=weight_copies, find_unused_parameters=unused)
+        require_plain_horovod(options | ours, segments)
+        if 0 not in (process_set.ranks or ()):  # Horovod would broadcast the groups from rank 0.
+            num_groups, groups = 0, None
         how = compression, backward_passes_per_step, op, gradient_predivide_factor, num_groups
         return _of_subset(optimizer, process_set, named_parameters, *how, groups, sparse_as_dense)
     require_reducible(horovod, op, gradient_predivide_factor, backward_passes_per_step)

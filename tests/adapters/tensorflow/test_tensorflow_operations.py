@@ -206,7 +206,7 @@ def test_process_sets_are_added_and_removed_in_scope_world(me: Rank) -> None:
     if included:
         total = hvd.allreduce(tf.constant([float(me.rank)]), op=hvd.Sum, process_set=some)
         np.testing.assert_array_equal(total, [3.0])
-    weight = tf.Variable(1.0)
+    weight = tf.keras.layers.Layer().add_weight(name="weight", shape=(), initializer="ones")
     with tf.GradientTape() as tape:
         loss = weight * me.rank
     with pytest.raises(ConfigError, match="takes no bits"):

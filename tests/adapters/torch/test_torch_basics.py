@@ -161,6 +161,9 @@ def test_an_optimizer_of_a_process_set_averages_over_that_set(me: Rank) -> None:
     assert step(even) == [2.5, 2, 2.5, 8][me.rank]
     assert step(even, op=hvd.Sum) == [5, 2, 5, 8][me.rank]
     assert step(hvd.node_process_set()) == [1.5, 6][me.node]
+    assert step(hvd.node_process_set(), groups=1) == [1.5, 6][me.node]
+    with pytest.raises(ConfigError, match="takes no segments"):
+        step(even, segments="one")
     with pytest.raises(ConfigError, match="takes no method"):
         step(even, method="crossover")
     with pytest.raises(ConfigError, match="does not know the ranks"):

@@ -30,7 +30,8 @@ def begin(gradient: torch.Tensor, name: str, process_set: Any, *, may_meet_join:
     parts, count = (gradient.indices().t(), gradient.values()), gradient._nnz()
     word, *widths = _row_format(gradient)
     words = [_cast_bits(part, word, (count, n)) for part, n in zip(parts, widths, strict=True)]
-    rows = torch.cat(words, dim=1)
+    # With further dimensions of length 1, rows of equal width and other formats do not match.
+    rows = torch.cat(words, dim=1).view(count, sum(widths), *[1] * (gradient.sparse_dim() - 1))
     if may_meet_join:  # Only jobs with Horovod can import this module.
         from gossip_hvd.torch.core.operations import handles
 
