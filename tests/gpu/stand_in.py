@@ -26,7 +26,7 @@ from gossip_hvd.buffer.device import Event
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
 from gossip_hvd.torch.core.operations.backend import horovod
-from gossip_hvd.torch.core.reduction.gradients import Launched
+from gossip_hvd.torch.core.reduction.gradients import _NOT_YET, Launched
 from gossip_hvd.torch.core.reduction.reduction import NodeReduction
 from gpu.allocator import GpuMemory
 
@@ -226,7 +226,7 @@ def late_handles() -> Iterator[None]:
         due.update(dict.fromkeys(map(id, bundle.launched), clock.kernels_end))
 
     def polling(self, **how):
-        return not (is_late(self) and self._results is None) and has_ended(self, **how)
+        return not (is_late(self) and self._result is _NOT_YET) and has_ended(self, **how)
 
     def waiting(self, facts):
         clock.wait_until(due.pop(id(self), 0.0) * is_late(self))

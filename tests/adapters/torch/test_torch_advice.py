@@ -33,7 +33,7 @@ REACHED = (
     ),
 )
 ONLY_WITH_HOROVOD = (
-    *("adapter/elastic.py", "adapter/variables", "methods/support.py"),
+    *("adapter/elastic.py", "adapter/subsets.py", "adapter/variables", "methods/support.py"),
     *("collectives/reductions.py", "job/direct_calls.py", "job/environment.py", "job/horovod.py"),
     *("job/batches/sample_weight.py", "job/scope.py", "torch/core/operations/process_sets.py"),
 )
