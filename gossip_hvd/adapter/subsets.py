@@ -16,7 +16,8 @@ def require_plain_horovod(options: Mapping[str, Any], segments: Segments) -> Non
     Raises:
         ConfigError: if there is any such option, or if Horovod sees only this rank's node.
     """
-    if given := [*options, *["segments"] * (segments != BLOCKS)]:
+    given = [*options] if segments == BLOCKS else [*options, "segments"]
+    if given:
         raise ConfigError(
             f"process_set: Horovod itself averages the gradients of such a set, so it takes no "
             f"{min(given)}. Leave out one of the two; init(node_size=…) chooses the ranks that "

@@ -65,10 +65,10 @@ def horovod_first(
     lacks_rows = kind != "broadcast" and any(tensor.shape.rank == 0 for tensor in tensors)
     if is_group or lacks_rows or current.world.size == 1:
         return by_library(tensors)
-    if not tf.executing_eagerly():
-        return _in_graph(name or traced_name(f"{kind}.ranks"), tensors, by_horovod, by_library)
     token = checks_sizes.set(False)
     try:
+        if not tf.executing_eagerly():
+            return _in_graph(name or traced_name(f"{kind}.ranks"), tensors, by_horovod, by_library)
         if kind in CACHED:
             return _gather_now(kind, tensors[0], by_horovod, by_library)
         size = prod(tensors[0].shape)  # It is equal on all ranks.
@@ -151,13 +151,10 @@ def _in_graph(
     roll_call.largest = max(roll_call.largest, *(x.shape.num_elements() or 0 for x in tensors))
     if roll_call.is_possible is None:
         roll_call.trace(tensors)
-    is_possible, before, token = roll_call.is_possible, roll_call.last, checks_sizes.set(False)
-    try:
-        found = tf.cond(
-            is_possible, lambda: by_horovod(tensors), lambda: by_library(tensors, after=before)
-        )
-    finally:
-        checks_sizes.reset(token)
+    is_possible, before = roll_call.is_possible, roll_call.last
+    found = tf.cond(
+        is_possible, lambda: by_horovod(tensors), lambda: by_library(tensors, after=before)
+    )
     roll_call.last = results = [*tf.nest.flatten(found)]
     fits = True
     if any(tensor.shape.num_elements() is None for tensor in tensors):
