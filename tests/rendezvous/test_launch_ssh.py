@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import os
-import random
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -16,6 +14,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from ports import free_port
 
 SERVER = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin:/usr/local/sbin")
 ROOT = Path(__file__).parents[2]
@@ -30,7 +29,7 @@ def environ(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, str]
     """Start an ssh server; returns environment variables with which ``ssh`` connects to it."""
     assert SERVER, "these tests need the server of OpenSSH: apt-get install openssh-server"
     Path("/run/sshd").mkdir(exist_ok=True)
-    folder, port = tmp_path_factory.mktemp("ssh"), random.randrange(30000, 32000)
+    folder, port = tmp_path_factory.mktemp("ssh"), free_port()
     for name in ("host", "user"):
         key = ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", str(folder / name)]
         subprocess.run(key, check=True)
@@ -100,8 +99,7 @@ print("begins without", *arrive(alone, alone.COMM_WORLD, "continue").links.ended
 def test_a_node_is_told_through_ssh_that_another_was_killed(environ: dict[str, str]) -> None:
     """It listens at an address that the others do not know, so only its own host reaches it."""
     script = '[ $GOSSIP_HVD_NODE = 1 ] && kill -9 $$; exec "$1" -c "$2"'
-    with socket.create_server(("127.0.0.3", 0)) as free:
-        hidden = {"GOSSIP_HVD_LISTEN": f"127.0.0.3:{free.getsockname()[1]}"}
+    hidden = {"GOSSIP_HVD_LISTEN": f"127.0.0.3:{free_port()}"}
     job = start(environ | hidden, script, sys.executable, BEGINS)
     out, err = job.communicate(timeout=120)
     assert (job.returncode, out) == (3, "begins without 1\n"), err

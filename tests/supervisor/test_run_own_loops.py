@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-import socket
 import sys
 from importlib.util import find_spec
 
@@ -52,8 +51,7 @@ def test_status_a_rerun_of_the_first_machine_and_stop(tmp_path):
     with RunMachines(tmp_path, EMULATE_LINK="100mbit,30ms") as machines:
         a = machines.run("a", "--restart", "0", *words, LISTEN=machines.settings["MEET"])
         a.wait_for("waiting for 1 more")
-        with socket.create_server(("127.0.0.1", 0)) as free:  # Or b might take the port of a.
-            own_port = f"127.0.0.1:{free.getsockname()[1]}"
+        own_port = f"127.0.0.1:{free_port()}"  # Or b might take the port of a.
         b = machines.run("b", "--restart", "1", *words, LISTEN=own_port)
         status = machines.status("b", lambda one: len(one["machines"]) == 2 and one["speedup"])
         assert status["state"] == "training"

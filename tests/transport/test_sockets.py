@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 from losses import Job, SimulatedPost, all_agree
+from ports import free_port
 
 from gossip_hvd.anywhere.elastic.operations import LastingOperations
 from gossip_hvd.anywhere.sockets.connect import connect_all, listen
@@ -28,7 +29,7 @@ JOB_NUMBER = 17
 @pytest.fixture
 def links() -> Iterator[list[Links]]:
     """Three ranks of one process, connected over TCP."""
-    addresses = [("localhost", random.randrange(20000, 30000)) for _ in range(3)]
+    addresses = [("localhost", free_port()) for _ in range(3)]
     found: dict[int, Links] = {}
 
     def connect(rank: int) -> None:
@@ -46,7 +47,7 @@ def links() -> Iterator[list[Links]]:
 
 
 def test_ranks_that_do_not_come_are_named() -> None:
-    addresses = [("localhost", random.randrange(20000, 30000)) for _ in range(2)]
+    addresses = [("localhost", free_port()) for _ in range(2)]
     with (
         listen(0, addresses[0]) as listener,
         pytest.raises(PeerLostError, match=r"rank 0 has waited 0 s for a connection to ranks 1 "),
@@ -129,7 +130,7 @@ def test_a_post_receives_complete_messages_in_order(links: list[Links]) -> None:
 
 
 def test_a_server_keeps_the_connections_of_accepted_callers_of_its_own_job() -> None:
-    address = "localhost", random.randrange(20000, 30000)
+    address = "localhost", free_port()
     kept: list[Any] = []
 
     def answer(request: Any) -> dict[str, Any]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import socket
 import uuid
 
 import numpy as np
@@ -15,6 +14,7 @@ import pytest
 import warm
 from launch import PROGRAMS, environment
 from one_job_machines import Job, assert_one_model, rows_of, said, steps_of
+from ports import free_port
 
 pytestmark = pytest.mark.slow
 
@@ -291,8 +291,7 @@ def test_lightnings_own_launcher_beside_a_single_device(tmp_path):
 
 def sharded(job, name, options):
     """Start the two ranks of a machine, as an external launcher would."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": f"{free.getsockname()[1]}"}
+    place = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": f"{free_port()}"}
     command = *warm.python("lightning", {}), PROGRAM, json.dumps({**options, "way": "sharded"})
     return [
         job.start(name, *command, environ=environment(uuid.uuid4().hex) | place | {"LOCAL_RANK": r})

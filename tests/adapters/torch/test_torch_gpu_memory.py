@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import socket
 import sys
 import tracemalloc
 from dataclasses import replace
@@ -19,6 +18,7 @@ from gpu.allocator import GpuMemory
 from gpu.memory import GB, MODELS, Job, Qwen, without_values
 from installed import needs
 from launch import HELPERS, PROGRAMS, ROOT
+from ports import free_port
 from run_commands import RunMachines
 
 from gossip_hvd.anywhere import backend
@@ -317,8 +317,7 @@ def test_full_gpus_skip_merge_save_and_take_a_lost_machine_back(tmp_path):
         words = "--restart", "1", "--", *program, plain
         a = machines.run("a", *words, environ=environ, LISTEN=machines.settings["MEET"])
         a.wait_for("waiting for 1 more")
-        with socket.create_server(("127.0.0.1", 0)) as free:  # Or b might take the port of a.
-            own_port = f"127.0.0.1:{free.getsockname()[1]}"
+        own_port = f"127.0.0.1:{free_port()}"  # Or b might take the port of a.
         b = machines.run("b", *words, "dies", environ=environ, LISTEN=own_port)
         for one in (a, b):
             one.ends(limit=120)
