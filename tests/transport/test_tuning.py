@@ -102,7 +102,8 @@ def test_programs_that_a_rank_starts_do_not_inherit_the_connections(environ, mon
     monkeypatch.setattr(os, "environ", environ)
     with tuning.applied():
         assert environ[LINKS] == "9"
-    assert {name for name in environ if "btl_tcp" in name} == {f"{PREFIX}btl_tcp_flags"}
+    inherited = {name.removeprefix(PREFIX) for name in environ if "btl_tcp" in name}
+    assert inherited == {"btl_tcp_flags", "btl_tcp_max_send_size"}
 
 
 def test_ranks_on_several_hosts_use_epoll_unless_the_user_has_chosen(environ, monkeypatch):

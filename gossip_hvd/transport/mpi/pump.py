@@ -1,6 +1,6 @@
 """Lets MPI move all bytes that can move now, without Python's lock.
 
-Open MPI reads or writes one fragment of 128 KiB each time it is called. A caller that sleeps after
+Open MPI reads or writes at most one fragment each time it is called. A caller that sleeps after
 each call limits the link, and MPI's own waits never sleep. MPI does not say whether a call has
 moved bytes, but the call's processor time does: so it is called until one is short.
 """
