@@ -22,6 +22,7 @@ SOURCES = (
     "compression/rotated.c",
     "compression/scaled.c",
     "compression/sparse.c",
+    "engine/arithmetic/gradient_range.c",
     "engine/weights/lead.c",
     "transport/mpi/pump.c",
 )

@@ -25,7 +25,6 @@ import numpy as np
 from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.arithmetic.chunks import Buffers, SentSnapshot
-from gossip_hvd.engine.arithmetic.gradient_range import gradients_fit
 from gossip_hvd.engine.arithmetic.means import update_running_rms
 from gossip_hvd.engine.flights.backward import (
     Source,
@@ -255,10 +254,8 @@ class RoundRunner:
         self, flight: Flight, timing: str, context: Context
     ) -> Generator[Subject, None, Flight]:
         """Return the flight of a mean of gradients, or a new one if all ranks must discard it."""
-        spec, fits = flight.spec, True
-        if spec.quantizes_gradients:
-            fits = gradients_fit(spec, meanwhile=flight.poll)
-        has_changed, misfits = yield from objections_to_mean(flight, fits=fits)
+        spec = flight.spec
+        has_changed, misfits = yield from objections_to_mean(flight)
         if not (has_changed or misfits):
             return flight
         yield from self._finish_without_applying(flight)

@@ -77,16 +77,14 @@ def anywhere_in_node(ctx: RankContext, sequence: int, yes: bool) -> Generator[Su
     return bool(answer[0])
 
 
-def objections_to_mean(
-    flight: Flight, *, fits: bool
-) -> Generator[Subject, None, tuple[bool, bool]]:
+def objections_to_mean(flight: Flight) -> Generator[Subject, None, tuple[bool, bool]]:
     """Return whether any rank's gradients have changed since they left, and whether any misfit.
 
     The ranks of a node vote, and each tells its counterparts in all other nodes. The flight goes
-    on meanwhile. ``fits`` says whether this rank's gradients are within the codec's range.
+    on meanwhile. Gradients misfit if they lie outside the codec's range.
     """
     ctx, sequence, stage = flight.spec.ctx, flight.spec.sequence, flight.spec.plan.stages[0]
-    answers = [flight.ready is None or flight.ready.source.intact, fits]
+    answers = [flight.gradients_are_intact, flight.gradients_fit()]
     found = np.logical_not((yield from unanimous_in_node(ctx, sequence, answers, flight.poll)))
     tag = tag_of("note", sequence, 1, 1)
     sources = [note.peer for note in notes_to_receive(ctx, rooms_for_notes(stage, found), tag)]

@@ -27,6 +27,7 @@ from gossip_hvd.buffer.memory import PlainMemory
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.arithmetic.chunks import Buffers, RangeCopy, SentSnapshot, pageable
 from gossip_hvd.engine.arithmetic.device_mean import averages_on_device
+from gossip_hvd.engine.arithmetic.gradient_range import GradientRange
 from gossip_hvd.engine.flights.backward import BATCH, SHARDED, DeviceSource, ReadyChunks, Source
 from gossip_hvd.engine.flights.flight_state import FlightState
 from gossip_hvd.engine.flights.gather import DeviceGather, Gather, gather_for
@@ -81,6 +82,7 @@ class Flight:
         self._final: deque[tuple[str, Chunk]] = deque()
         self._gather: Gather | DeviceGather | None = None
         self._device = ctx.values.device
+        self._range = GradientRange(spec) if spec.quantizes_gradients else None
         self._record.mark("round", spec.sequence, plan.number, plan)
         is_mean_on_gpu = self._device is not None and spec.averages_gradients
         on_host = is_mean_on_gpu and not averages_on_device(spec)
@@ -157,6 +159,14 @@ class Flight:
         if self.ready and self._device:
             cast(DeviceSource, self.ready.source).wait()
 
+    def gradients_fit(self) -> bool:
+        """Return whether the codec can carry this rank's gradients; all chunks are admitted."""
+        if self._range is None:
+            return True
+        if not self.gradients_are_intact:
+            self._range.forget()
+        return self._range.fits(meanwhile=self.poll)
+
     def start_applying(self) -> None:
         """Apply what has arrived to the model now, and let ``poll`` apply the rest."""
         if not self.stages:
@@ -224,6 +234,8 @@ class Flight:
             source = None
         elif source and self.spec.averages_gradients and not self._device:
             gradients = self.spec.ctx.on(source.gradients(chunks)).values
+            if self._range is not None:
+                self._range.read_chunks(gradients.memory, chunks)
             self.spec.early_gradients.update((chunk.index, gradients) for chunk in chunks)
             source = None
         for part, copied in parts:
@@ -343,6 +355,11 @@ class Flight:
         """The chunks that have not been admitted."""
         waiting = self.stages[0].waiting.values() if self.stages else ()
         return [states[0].format.place for states in waiting]
+
+    @property
+    def gradients_are_intact(self) -> bool:
+        """Whether, after backward, the gradients are still those that left during it."""
+        return self.ready is None or self.ready.source.intact
 
     @property
     def touches_model(self) -> bool:

@@ -79,6 +79,46 @@ def test_any_finite_gradients_stay_finite_and_no_tensor_vanishes(me: Rank) -> No
                 optimizer.step()
 
 
+def backward_that_raises(parameters):
+    """Compute ordinary gradients, and raise when all of them are ready."""
+    source = torch.ones((), requires_grad=True) * 1
+    source.register_hook(lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError):
+        sum((p * source).sum() for p in parameters).backward()
+
+
+@on_ranks(JOBS)
+def test_a_gradient_of_many_chunks_is_averaged_exactly_only_if_out_of_range(me: Rank) -> None:
+    size = 700_001
+    parameters = [nn.Parameter(torch.zeros(size)) for _ in range(2)]
+    usual = torch.randn(size, generator=torch.Generator().manual_seed(0))
+
+    def is_exact(gradient):
+        """Return whether the mean is exact if only the last rank has this gradient."""
+        optimizer.zero_grad()
+        own = gradient * (me.rank == me.size - 1)
+        torch.autograd.backward([p * 1 for p in parameters], [usual.clone(), own])
+        found = parameters[1].grad.clone()
+        optimizer.step()
+        assert found.isfinite().all()
+        return torch.allclose(found, gradient / me.size, rtol=1e-5, atol=0)
+
+    with scripted({0: "five-levels"}):
+        optimizer = torch.optim.SGD(parameters, 0.0)
+        # With these options each gradient leaves in its own hook.
+        hvd.DistributedOptimizer(optimizer, method="auto", chunk_bytes=1 << 19, progress="hooks")
+        assert not [is_exact(usual) for _ in range(4)][-1]
+        for place in (0, size // 2, size - 1):
+            spiked, is_there = usual.clone(), torch.arange(size) == place
+            spiked[place] = -1e36
+            assert is_exact(spiked)
+            assert not is_exact(torch.where(is_there, 1, 1e-30 * usual))
+        assert is_exact(1e-30 * usual)
+        for gradient in (spiked, 1e-30 * usual):
+            backward_that_raises(parameters)
+            assert is_exact(gradient)
+
+
 def clipped_training(wrap, rank, spike, factor=1.0):
     """Return the weights after steps with clipping, one of which has a spike on rank 1."""
     torch.manual_seed(0)
