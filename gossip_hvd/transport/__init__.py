@@ -20,6 +20,18 @@ FAR = 2e-3
 EAGER = 65_000
 """Bytes that Open MPI sends over TCP without a handshake."""
 
+LONGEST_POLL_PAUSE = 8e-3
+"""Seconds between two polls of a background thread during a transfer, however long the link is."""
+
+
+def poll_pause(round_trip: float) -> float:
+    """Return the seconds that a background thread may leave between two polls of a transfer.
+
+    Each poll takes the GIL and the processor's cache from the program. On a long link nobody
+    notices a delay of a small part of the round trip.
+    """
+    return min(round_trip / 8, LONGEST_POLL_PAUSE)
+
 
 class Mail(Protocol):
     """Messages of any length between ranks; never blocks."""

@@ -97,3 +97,29 @@ def test_no_value_depends_on_fragments_and_credit(name, timing, wire_dtype):
     for rank in range(cluster.size):
         for slot in (WEIGHTS, *SLOTS):
             assert far.values(rank, slot).tobytes() == near.values(rank, slot).tobytes(), slot
+
+
+@pytest.mark.parametrize(
+    ("round_trip", "fragment", "rate", "seconds"),
+    [
+        (0.04, 1 << 17, 1e7, 0.005),
+        (1.0, 1 << 17, 1e6, 0.008),
+        (0.04, 100_000, 5e7, 0.002),
+        (0.04, 1 << 17, 1e9, 0.0),
+        (0.04, 1 << 17, 0.0, 0.0),
+        (1e-4, 0, 1e7, 0.0),
+    ],
+    ids=["long", "very long", "one fragment", "fast", "not measured", "short"],
+)
+def test_a_thread_polls_a_large_round_rarely_only_on_a_slow_long_link(
+    round_trip, fragment, rate, seconds
+):
+    layout, row = Layout.blocks([Field("p", "float32", 1 << 19, 4, "b")]), ROWS["crossover"]
+    sim = Simulation(cluster_of((1, 1)), row.method, layout, slots=SLOTS, timing="delayed")
+    for engine in sim.engines:
+        engine.ctx.wire.round_trip, engine.ctx.wire.fragment = round_trip, fragment
+    sim.fill(np.zeros((2, 1 << 19)))
+    train(sim, row, Quadratic(np.ones((2, 1 << 19)), 1.0), 0)
+    sim.engines[0].ctx.asking.link.rate = rate
+    assert sim.engines[0].rounds.flying[0].poll_interval == pytest.approx(seconds)
+    sim.drain()

@@ -36,7 +36,7 @@ from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import current_waits
 from gossip_hvd.settings import is_under_run, setting, shared_settings
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport import FAR
+from gossip_hvd.transport import FAR, poll_pause
 from gossip_hvd.transport.world import SHUTDOWN, Part, World
 
 if TYPE_CHECKING:
@@ -142,7 +142,8 @@ class LastingJob:
     def _sleep_until_due(self) -> bool:
         """Sleep until there may be something to do; returns False once the job has stopped."""
         is_busy = self.operations.pending or self._is_voting or self.links.busy
-        earliest = time.monotonic() + (BUSY_PAUSE if is_busy else IDLE_PAUSE)
+        busy_pause = max(BUSY_PAUSE, poll_pause(self.links.round_trip))
+        earliest = time.monotonic() + (busy_pause if is_busy else IDLE_PAUSE)
         if not self._is_voting:  # A vote also depends on timers and on the program's progress.
             self.links.wait_for_traffic(LONGEST_PAUSE)
         return not self._closed.wait(earliest - time.monotonic())

@@ -35,8 +35,9 @@ from gossip_hvd.engine.flights.gradient_copy import GradientCopy
 from gossip_hvd.engine.flights.late_sends import DetachedStage
 from gossip_hvd.engine.flights.spec import RoundSpec
 from gossip_hvd.engine.flights.stage import Final, StageRun
+from gossip_hvd.engine.progress import LONGEST_PAUSE
 from gossip_hvd.failures.waits import Facts
-from gossip_hvd.transport import Wire
+from gossip_hvd.transport import Wire, poll_pause
 from gossip_hvd.transport.exchange import Message
 
 VERBS = {
@@ -339,16 +340,28 @@ class Flight:
     @property
     def poll_interval(self) -> float:
         """Seconds by which a poll may be late without delaying the flight; 0 if it is urgent."""
+        wire = self.spec.ctx.wire
         if sum(stage.nbytes for stage in self.stages) > SMALL_ROUND:
-            return 0.0
+            return self._pause_on_long_link
         if self._rules.ends_in_next_step:
             return RELAXED_PAUSE
-        wire = self.spec.ctx.wire
         if not (self._rules.sends_prediction and wire.fragment):
-            return 0.0
+            return self._pause_on_long_link
         # Fragments need no handshake, and a window of requests lasts for several round trips.
         has_more_to_send = self.stages[0].awaits_device or (self.ready and self.ready.fields)
         return 0.0 if has_more_to_send else wire.round_trip / 2
+
+    @property
+    def _pause_on_long_link(self) -> float:
+        """Seconds between two polls, in which the link carries at most one fragment.
+
+        It is 0 on a short or fast link, and while a GPU or the node's other ranks need polls too.
+        """
+        ctx = self.spec.ctx
+        if self._device or self._gather or not (rate := ctx.asking.link.rate):
+            return 0.0
+        pause = min(poll_pause(ctx.wire.round_trip), ctx.wire.fragment / rate)
+        return pause if pause > LONGEST_PAUSE else 0.0
 
     @property
     def unadmitted(self) -> list[Chunk]:
