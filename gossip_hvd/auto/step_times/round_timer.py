@@ -44,6 +44,7 @@ class RoundTimer:
         self.sees_backward, self._overlaps = False, True
         self.device_step: DeviceStep | None = None
         self._first_gradient: float | None = None
+        self._queued_before_sending = 0.0  # of this step, until its first gradient
         self._stopwatch: Stopwatch | None = None  # of this step, on a GPU
         self._stopped: deque[Stopwatch] = deque(maxlen=KEPT)  # which that GPU has yet to reach
         self._seconds_on_device: float | None = None
@@ -56,6 +57,7 @@ class RoundTimer:
         """Note that the first gradient of a step is ready; on a GPU, when ``stopwatch`` starts."""
         self._first_gradient, self.sees_backward = self.clock(), True
         self._stopwatch = stopwatch
+        self._queued_before_sending = self._cpu_clock().since(self._cpu_at_end).queued
 
     def waited_for_host(self, seconds: float | DeviceStep) -> None:
         """Note how long this step has waited for the host library's all-reduce after backward."""
@@ -102,10 +104,22 @@ class RoundTimer:
         self._cpu = CpuTimes(computing * used, computing * queued)
         # That thread costs the program time only as far as the program has waited for a core.
         polling, self._polled = max(0.0, polled - self._polled), polled
-        self._own_work += max(0.0, min(polling, self._cpu.queued))
+        sending = 0.0 if early is None else self._queued_for_sending()
+        self._own_work += max(0.0, min(max(polling, sending), self._cpu.queued))
         if early is not None:  # A loop whose steps cannot be predicted leaves the chunks waiting.
             stage = early.stages[0]
             self._overlaps = 2 * len(stage.waiting) <= len(stage.chunks)
+
+    def _queued_for_sending(self) -> float:
+        """Return how much longer than usual the program has waited for a core while it sent.
+
+        A transfer also takes processor time in other threads and in the kernel. The part of the
+        step before the first gradient shows what other programs take.
+        """
+        if self._first_gradient is None or self._first_gradient <= self._ended:
+            return 0.0
+        whole_by_part = (self._began - self._ended) / (self._first_gradient - self._ended)
+        return self._cpu.queued - whole_by_part * self._queued_before_sending
 
     def round_ends(self) -> None:
         """Note that the round is over."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import re
+from types import SimpleNamespace
 
 import pytest
 from lone_check import lone_check, window_of
@@ -94,3 +95,23 @@ def test_a_wait_for_the_host_library_is_no_computation():
         timer.program_resumes()
     assert timer.times[-1][:2] == (2.0, 6.0)
     assert timer.samples[-1].cpu == 2.0
+
+
+@pytest.mark.parametrize(
+    ("before", "during", "own_work"),
+    [(0.0, 0.2, 0.2), (0.6, 0.2, 0.0), (0.3, 0.25, 0.15), (0.6, 0.0, 0.0)],
+    ids=["only the transfer", "another program", "both", "a program that has ended"],
+)
+def test_a_longer_wait_for_a_core_during_the_transfer_is_the_librarys_work(
+    before, during, own_work
+):
+    now, queued = [0.0], [0.0]
+    timer = RoundTimer(lambda: now[0], lambda: CpuTimes(now[0], queued[0]))
+    flight = SimpleNamespace(stages=[SimpleNamespace(waiting=[], chunks=[0])])
+    now[0], queued[0] = 3.0, before
+    timer.backward_begins()
+    now[0], queued[0] = 4.0, before + during
+    timer.round_begins(flight, polled=0.0)
+    timer.round_ends()
+    assert timer.times[-1].own_work == pytest.approx(own_work)
+    assert timer.times[-1].queued == pytest.approx(before + during - own_work)
