@@ -104,10 +104,11 @@ class RoundTimer:
         self._cpu = CpuTimes(computing * used, computing * queued)
         # That thread costs the program time only as far as the program has waited for a core.
         polling, self._polled = max(0.0, polled - self._polled), polled
-        sending = 0.0 if early is None else self._queued_for_sending()
-        self._own_work += max(0.0, min(max(polling, sending), self._cpu.queued))
-        if early is not None:  # A loop whose steps cannot be predicted leaves the chunks waiting.
-            stage = early.stages[0]
+        self._own_work += max(0.0, min(polling, self._cpu.queued))
+        if early is not None:
+            # Not their sum: the time of the hooks includes their own waits for a core.
+            self._own_work = max(self._own_work, self._queued_for_sending())
+            stage = early.stages[0]  # A loop that cannot be predicted leaves the chunks waiting.
             self._overlaps = 2 * len(stage.waiting) <= len(stage.chunks)
 
     def _queued_for_sending(self) -> float:

@@ -115,3 +115,15 @@ def test_a_longer_wait_for_a_core_during_the_transfer_is_the_librarys_work(
     timer.round_ends()
     assert timer.times[-1].own_work == pytest.approx(own_work)
     assert timer.times[-1].queued == pytest.approx(before + during - own_work)
+
+
+def test_a_hooks_wait_for_a_core_counts_once():
+    now, queued = [3.0], [0.0]
+    timer = RoundTimer(lambda: now[0], lambda: CpuTimes(now[0], queued[0]))
+    now[0] = 6.0
+    with timer.working():
+        timer.backward_begins()
+        now[0], queued[0] = 6.3, 0.2
+    timer.round_begins(SimpleNamespace(stages=[SimpleNamespace(waiting=[], chunks=[0])]), 0.0)
+    timer.round_ends()
+    assert timer.times[-1].own_work == pytest.approx(0.3)
