@@ -15,14 +15,24 @@ from gossip_hvd.job.context import Session
 CAUSE = "the script calls a collective inside its step, as if all ranks had the same gradient"
 
 
-def count_collectives(current: Session) -> int:
-    """Return a number that grows with each; this library's own reductions may count too."""
+def begin_count(current: Session) -> int:
+    """Watch for collectives from now on; return the argument for ``end_count``."""
+    return _count(current, watches=True)
+
+
+def end_count(current: Session, before: int) -> bool:
+    """Return whether one has begun since; this library's own reductions may count too."""
+    return _count(current, watches=False) > before
+
+
+def _count(current: Session, *, watches: bool) -> int:
     count = current.service(ScriptCalls).begun + _count_of_torch()
     horovod = sys.modules.get("horovod.common.process_sets")
     if horovod is None or current.scope != "world":  # Direct calls are refused in scope "node".
         return count
     if not isinstance(uses := current.closers.get("uses of Horovod"), _DirectUses):
         uses = current.closers["uses of Horovod"] = _DirectUses(horovod.global_process_set)
+    uses.watch() if watches else uses()
     return count + uses.count
 
 
@@ -38,7 +48,8 @@ def _count_of_torch() -> int:
 class _DirectUses:
     """Counts how often Horovod reads the number of its global set for a caller other than this.
 
-    Every collective does, and Horovod has no hook. Calling the object ends the count.
+    Every collective does, and Horovod has no hook. That slows each of them, so it counts only from
+    ``watch`` until the object is called.
     """
 
     def __init__(self, everyone: Any) -> None:
@@ -53,7 +64,11 @@ class _DirectUses:
                 self.count += depth > 0 and not is_ours
             return object.__getattribute__(process_set, name)
 
-        everyone.__class__ = type(self._kind.__name__, (self._kind,), {"__getattribute__": read})
+        self._watching = type(self._kind.__name__, (self._kind,), {"__getattribute__": read})
+
+    def watch(self) -> None:
+        """Count from now on."""
+        self._everyone.__class__ = self._watching
 
     def __call__(self) -> None:
         self._everyone.__class__ = self._kind

@@ -31,7 +31,7 @@ from gossip_hvd.auto.sampling.samples import (
 )
 from gossip_hvd.buffer.sampling import places_in, places_of_blocks, places_of_step, spread
 from gossip_hvd.job import session
-from gossip_hvd.job.collective_count import CAUSE, count_collectives
+from gossip_hvd.job.collective_count import CAUSE, begin_count, end_count
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.corrected_rates import correcting
 from gossip_hvd.tensorflow.keras.nesting import nested
@@ -162,9 +162,9 @@ def _guarding_gossip(training: VariablesTraining, optimizer: Any) -> Iterator[No
     clips = any(getattr(one, "clipvalue", None) for one in stepping_optimizers(optimizer))
     if clips and model.factory.facts.is_linear:
         evidence.forbid_gossip("the optimizer clips gradients by value, which gossip cannot follow")
-    before = count_collectives(model.session)
+    before = begin_count(model.session)
     yield
-    if count_collectives(model.session) > before:
+    if end_count(model.session, before):
         evidence.forbid_gossip(CAUSE)
 
 

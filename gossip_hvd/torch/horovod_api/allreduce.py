@@ -16,8 +16,8 @@ from horovod.torch import Average, Compression
 from horovod.torch.mpi_ops import handle_average_backwards_compatibility as reduction
 
 from gossip_hvd.job import session
-from gossip_hvd.torch.core.operations.handles import Pending, begin, synchronize
-from gossip_hvd.torch.core.operations.own_operations import OwnOperation
+from gossip_hvd.torch.core.operations.handles import Pending, begin, start, synchronize
+from gossip_hvd.torch.core.operations.own_operations import Call, OwnOperation
 from gossip_hvd.torch.core.operations.process_sets import (
     ProcessSet,
     global_process_set,
@@ -176,20 +176,16 @@ def begin_allreduce(
     prescale: float,
     postscale: float,
     process_set: Any,
-    **how: bool,
+    *,
+    grouped: bool = False,
+    inplace: bool = False,
+    awaited: bool = False,
 ) -> Pending:
-    """Start the reduction of one tensor or of a group; ``how`` as for ``begin``."""
-    session.current().collectives.warn_if_local("allreduce")
-    return begin(
-        "allreduce",
-        tensors,
-        name,
-        process_set,
-        op=op,
-        prescale=prescale,
-        postscale=postscale,
-        **how,
-    )
+    """Start the reduction of one tensor or of a group; ``Call`` describes the arguments."""
+    current = session.current()
+    current.collectives.warn_if_local("allreduce")
+    details = {"op": op, "prescale": prescale, "postscale": postscale, "awaited": awaited}
+    return start(current, Call("allreduce", tensors, name, process_set, grouped, inplace, details))
 
 
 def reduce_tensors(name: str | None, how: Any, grouped: bool, *tensors: torch.Tensor) -> Any:

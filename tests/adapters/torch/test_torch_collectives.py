@@ -23,7 +23,6 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.operations import Pacing
 from gossip_hvd.job import session
-from gossip_hvd.torch.core.operations import handles
 from gossip_hvd.torch.horovod_api import functions
 
 MANY = [Job(1, "node"), Job(1, "world"), Job(2, "node"), *BOTH_SCOPES, *UNEVEN[:2]]
@@ -480,7 +479,6 @@ def test_more_than_mpi_counts_is_sent_in_pieces(me: Rank) -> None:
         hvd.broadcast_parameters([weight], 0)
         hvd.broadcast_optimizer_state(optimizer, 0)
         assert hvd.broadcast_object(f"{me.rank}" * 5000) == "0" * 5000
-        patch.setattr(handles, "MOST", 2047)
         assert torch.equal(hvd.allreduce(expected), expected)
         assert len(hvd.allgather(torch.ones(2047))) == 2 * 2047
     assert torch.equal(weight, expected)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.auto.sampling.samples import is_sampled
-from gossip_hvd.job.collective_count import CAUSE, count_collectives
+from gossip_hvd.job.collective_count import CAUSE, begin_count, end_count
 from gossip_hvd.torch.core.checks.masks import masks_among, untrained_beside
 from gossip_hvd.torch.core.checks.observers import TorchCheck
 
@@ -40,10 +40,10 @@ class StepCollectives:
             model.options.is_auto_method and not model.factory.evidence.known.forbids_gossip
         )
         if may_gossip and not (model.had_empty_round or model.engine.alone):
-            self._before = model.session.operations.steps, count_collectives(model.session)
+            self._before = model.session.operations.steps, begin_count(model.session)
 
     def stepped(self) -> None:
         """Note that the optimizer has stepped; another model's reduction meanwhile says nothing."""
         current, (reductions, count), self._before = self._model.session, self._before, (-1, 0)
-        if reductions == current.operations.steps and count_collectives(current) > count:
+        if reductions == current.operations.steps and end_count(current, count):
             self._model.factory.evidence.forbid_gossip(CAUSE)

@@ -1,7 +1,7 @@
 """Starts operations on tensors and waits for them: with Horovod, or with this library.
 
 Every public operation starts here. Horovod carries it out if it knows the ranks and gives the right
-result; see ``_needs_own``. Otherwise this library does.
+result; see ``start``. Otherwise this library does.
 """
 
 from __future__ import annotations
@@ -13,13 +13,15 @@ from typing import Any
 import horovod.torch as horovod
 import torch
 
-from gossip_hvd.collectives.counting import MOST
+from gossip_hvd.collectives import counting
 from gossip_hvd.job import session
+from gossip_hvd.job.context import Session
 from gossip_hvd.torch.core.operations.backend import Pending as Pending
 from gossip_hvd.torch.core.operations.backend import has_gpu_operations, watched
 from gossip_hvd.torch.core.operations.horovod_operations import GATHERS, HorovodOperation
 from gossip_hvd.torch.core.operations.own_operations import Call, OwnOperation
 from gossip_hvd.torch.core.operations.process_sets import has_own_operations, horovod_set
+from gossip_hvd.torch.core.operations.tensors import are_plain
 
 NOT_SUMS = (horovod.Min, horovod.Max, horovod.Product)
 
@@ -87,31 +89,37 @@ def begin(
         HorovodInternalError: for a name that is in use.
         ValueError: for a tensor that cannot be sent, or a process set without this rank.
     """
-    call, current = (
-        Call(kind, tensors, name, process_set, grouped, inplace, details),
-        session.current(),
-    )
-    members = horovod_set(current, process_set)
-    if members is None or ((prefer_own or _needs_own(call)) and has_own_operations(process_set)):
+    call = Call(kind, tensors, name, process_set, grouped, inplace, details)
+    return start(session.current(), call, prefer_own)
+
+
+def start(current: Session, call: Call, prefer_own: bool = False) -> Pending:
+    """Do what ``begin`` does, given its arguments as a ``Call``."""
+    members = horovod_set(current, call.process_set)
+    if members is None:
         return OwnOperation(call)
-    return HorovodOperation(current, call, members)
+    most = counting.MOST // (2 * current.world.size)  # Then no limit of Horovod's is near.
+    is_plain = are_plain(call.tensors, has_gpu_operations(), most)
+    # A rank in Horovod's ``join`` gives zeros, which are neutral only in a sum. MPI's minimum and
+    # maximum may also drop a NaN.
+    is_own = prefer_own or call.details.get("op") in NOT_SUMS
+    if (is_own or (not is_plain and _needs_own(call))) and has_own_operations(call.process_set):
+        return OwnOperation(call)
+    return HorovodOperation(current, call, members, is_plain)
 
 
 def _needs_own(call: Call) -> bool:
-    """Return whether Horovod may get an operation wrong; equal on ranks whose calls match.
+    """Return whether Horovod may get these tensors wrong; equal on ranks whose calls match.
 
-    - A rank in Horovod's ``join`` gives zeros, which are neutral only in a sum, and gives them on
-      one kind of device. MPI's minimum and maximum may also drop a NaN.
+    - A rank in Horovod's ``join`` gives its zeros on one kind of device.
     - Horovod counts elements in 31 bits. For gathers, whose sizes differ between ranks, see
       ``horovod_operations``.
     """
-    if call.details.get("op") in NOT_SUMS:
-        return True
     on_gpus = has_gpu_operations()
     is_sized_alike = call.kind not in GATHERS or len(call.process_set.ranks or ()) == 1
     for tensor in call.tensors:
         if not (tensor.is_cuda if on_gpus else tensor.is_cpu):
             return True
-        if is_sized_alike and tensor.numel() > MOST // 2:  # A complex number is two elements.
+        if is_sized_alike and tensor.numel() > counting.MOST // 2:  # A complex number is two.
             return True
     return False

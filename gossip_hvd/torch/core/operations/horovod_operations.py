@@ -11,11 +11,13 @@ rank knows the others' sizes, so they could not agree beforehand to do without H
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from typing import Any
 
 import horovod.torch as horovod
 import torch
 from horovod.common.exceptions import HorovodInternalError
+from horovod.torch import mpi_ops
 
 from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.named import Place
@@ -37,21 +39,6 @@ from gossip_hvd.torch.core.operations.tensors import staged_for_horovod
 GATHERS = ("allgather", "alltoall")
 """The operations whose tensors may have another size on each rank."""
 
-FUNCTIONS = {
-    ("allreduce", False, False): horovod.allreduce_async,
-    ("allreduce", False, True): horovod.allreduce_async_,
-    ("allreduce", True, False): horovod.grouped_allreduce_async,
-    ("allreduce", True, True): horovod.grouped_allreduce_async_,
-    ("allgather", False, False): horovod.allgather_async,
-    ("allgather", True, False): horovod.grouped_allgather_async,
-    ("alltoall", False, False): horovod.alltoall_async,
-    ("broadcast", False, False): horovod.broadcast_async,
-    ("broadcast", False, True): horovod.broadcast_async_,
-    ("reducescatter", False, False): horovod.reducescatter_async,
-    ("reducescatter", True, False): horovod.grouped_reducescatter_async,
-}
-"""By the kind of an operation, whether it is grouped, and whether it is in place."""
-
 LONG_SPIN = 1.0
 """Seconds for which a script's own call waits without sleep, as it does under Horovod."""
 
@@ -71,6 +58,7 @@ class HorovodOperation(Pending):
         current: the running session.
         call: the operation.
         members: Horovod's process set of the ranks that take part.
+        is_plain: whether the tensors need no conversion and no check; see ``are_plain``.
     """
 
     _result: Any = None
@@ -78,7 +66,7 @@ class HorovodOperation(Pending):
     _repeated: OwnOperation | None = None
     _place: Place | None = None
 
-    def __init__(self, current: Session, call: Call, members: Any) -> None:
+    def __init__(self, current: Session, call: Call, members: Any, is_plain: bool) -> None:
         name, operations = call.name, current.operations
         is_global = members is horovod.global_process_set
         is_renamed = is_global and name is not None and call.kind in GATHERS
@@ -88,17 +76,16 @@ class HorovodOperation(Pending):
             self._place = operations.count_horovod_request()
         if name is None:
             # Horovod's own numbers differ between ranks once one rank has made more calls.
-            name = operations.next_name(call.kind, -1 - members.process_set_id)
-            call = Call(call.kind, call.tensors, name, *call[3:])
+            name = call.name = operations.next_name(call.kind, -1 - members.process_set_id)
         elif is_renamed:
             # Horovod would find the name in its cache, and gather from a rank that has joined.
             name = operations.next_name(name, -1)
-        self._call = call
+        self._call, self._is_plain, self._is_renamed = call, is_plain, is_renamed
         if torch.is_inference_mode_enabled():  # Horovod's thread could not resize such an output.
             with torch.inference_mode(False):
-                self._handle: int | None = _start(call, name, members)
+                self._handle: int | None = _start(call, name, members, is_plain)
         else:
-            self._handle = _start(call, name, members)
+            self._handle = _start(call, name, members, is_plain)
         _under_way.add(self)
         if is_renamed:
             _renamed[call.name] = self
@@ -119,10 +106,12 @@ class HorovodOperation(Pending):
         if result is None:
             return self._without_result()
         results = result if type(result) is tuple else (result,)
+        if self._is_plain and not call.inplace and call.kind != "alltoall":
+            if call.kind == "allgather":
+                _require_countable(call, results)
+            return result
         if call.kind in GATHERS:
-            for one in results:
-                if one.numel() > counting.MOST:
-                    countable(one, f"the result of {call.kind}", call.name, rows=True)
+            _require_countable(call, results)
         return call.deliver(results)
 
     def _wait(self, handle: int) -> None:
@@ -147,8 +136,8 @@ class HorovodOperation(Pending):
         """Take the result of the complete operation, or repeat it if Horovod has refused it."""
         handle, self._handle = self._handle, None
         _under_way.discard(self)
-        if _renamed.get(self._call.name) is self:
-            del _renamed[self._call.name]
+        if self._is_renamed:
+            _renamed.pop(self._call.name, None)
         if self._place is not None:
             self._place.complete()
         try:
@@ -171,34 +160,41 @@ def _poll_all() -> None:
         operation.poll()
 
 
-def _start(call: Call, name: str, members: Any) -> int:
+def _require_countable(call: Call, results: Sequence[torch.Tensor]) -> None:
+    for one in results:
+        if one.numel() > counting.MOST:
+            countable(one, f"the result of {call.kind}", call.name, rows=True)
+
+
+def _start(call: Call, name: str, members: Any, is_plain: bool) -> Any:
     """Hand the tensors to Horovod; return its handle."""
-    kind, tensors, _, _, grouped, inplace, details = call
-    is_reducing, sources, largest = "op" in details, [], 0
-    for tensor in tensors:
-        sources.append(source := staged_for_horovod(tensor, is_reducing))
-        largest = max(largest, source.numel())
-    if largest * len(members.ranks) > counting.MOST:
-        sources, details = _within_limit(call, name, sources, len(members.ranks))
-    function, first = FUNCTIONS[kind, grouped, inplace], sources if grouped else sources[0]
-    if is_reducing:
-        handle = function(
-            first,
-            name=name,
-            op=details["op"],
-            prescale_factor=details["prescale"],
-            postscale_factor=details["postscale"],
-            process_set=members,
+    kind, sources, details = call.kind, call.tensors, call.details
+    if not is_plain:
+        sources = [staged_for_horovod(tensor, "op" in details) for tensor in sources]
+        if max(map(torch.numel, sources), default=0) * len(members.ranks) > counting.MOST:
+            sources, details = _within_limit(call, name, sources, len(members.ranks))
+    given: Any = [*sources] if call.grouped else sources[0]
+    if kind == "allreduce" or kind == "broadcast":
+        # Horovod's public functions take longer to allocate the result than to queue the tensor.
+        if call.inplace:
+            output = given
+        else:
+            output = [*map(torch.empty_like, given)] if call.grouped else torch.empty_like(given)
+        if kind == "broadcast":
+            return mpi_ops._broadcast_async(given, output, _root_in(members, call), name, members)
+        reduce = mpi_ops._grouped_allreduce_async if call.grouped else mpi_ops._allreduce_async
+        return reduce(
+            given, output, name, details["op"], details["prescale"], details["postscale"], members
         )
-    elif kind == "broadcast":
-        handle = function(first, _root_in(members, call), name, members)
-    elif kind == "alltoall":
+    if kind == "allgather":
+        gather = horovod.grouped_allgather_async if call.grouped else horovod.allgather_async
+        return gather(given, name, members)
+    if kind == "alltoall":
         splits = details["splits"]
         splits = on_supported_device(splits) if torch.is_tensor(splits) else splits
-        handle = function(first, splits, name, members)
-    else:
-        handle = function(first, name, members)
-    return int(handle)
+        return horovod.alltoall_async(given, splits, name, members)
+    scatter = horovod.grouped_reducescatter_async if call.grouped else horovod.reducescatter_async
+    return scatter(given, name, details["op"], members, details["prescale"], details["postscale"])
 
 
 def _within_limit(

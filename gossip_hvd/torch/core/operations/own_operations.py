@@ -6,7 +6,8 @@ It matches the calls of the ranks by name; see ``gossip_hvd.collectives.operatio
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any
 
 import horovod.torch as horovod
 import torch
@@ -29,7 +30,8 @@ from gossip_hvd.torch.core.operations.tensors import (
 )
 
 
-class Call(NamedTuple):
+@dataclass(slots=True)
+class Call:
     """The arguments of an operation on tensors.
 
     Attributes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import ml_dtypes
@@ -45,14 +46,30 @@ def staged(tensor: torch.Tensor) -> torch.Tensor:
     return _real(tensor).cpu().resolve_neg().contiguous()
 
 
+def are_plain(tensors: Iterable[torch.Tensor], on_gpus: bool, most: int) -> bool:
+    """Return whether Horovod can take these tensors as they are.
+
+    Args:
+        tensors: of one operation.
+        on_gpus: whether Horovod carries out operations on GPUs, and not on the CPU.
+        most: the limit for each tensor's elements.
+    """
+    for tensor in tensors:
+        is_native = tensor.dtype in NATIVE and tensor.layout is torch.strided
+        if not (is_native and (tensor.is_cuda if on_gpus else tensor.is_cpu)):
+            return False
+        if tensor.requires_grad or tensor.is_neg() or not tensor.is_contiguous():
+            return False
+        if tensor.numel() > most:
+            return False
+    return True
+
+
 def staged_for_horovod(tensor: torch.Tensor, reducing: bool) -> torch.Tensor:
-    """The same for Horovod, which accepts the devices that it was built for.
+    """Return what ``staged`` does, for Horovod, which accepts the devices that it was built for.
 
     It knows no bfloat16, booleans or complex numbers, and is ``reducing`` no small integers.
     """
-    is_plain = tensor.dtype in NATIVE and tensor.layout is torch.strided and tensor.is_cpu
-    if is_plain and tensor.is_contiguous() and not (tensor.requires_grad or tensor.is_neg()):
-        return tensor
     tensor = on_supported_device(_real(tensor))
     tensor = tensor.to(FOR_HOROVOD.get(tensor.dtype, tensor.dtype))
     if reducing and tensor.dtype in SMALL_INTEGERS:
