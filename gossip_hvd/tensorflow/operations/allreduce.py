@@ -130,8 +130,11 @@ def grouped_allreduce(
         "postscale_factor": postscale_factor,
     }
     tensors = [tensor_of(tensor) for tensor in tensors]
-    dense = [t for t in tensors if not isinstance(t, tf.IndexedSlices)]
-    reduced = iter(reduce_dense(dense, name, ignore_name_scope, process_set, **how))
+    dense = [t for t in tensors if isinstance(t, tf.Tensor)]
+    results = reduce_dense(dense, name, ignore_name_scope, process_set, **how)
+    if len(dense) == len(tensors):
+        return results
+    reduced = iter(results)
     names = [name] if len(tensors) == 1 else [name and f"{name}_{i}" for i in range(len(tensors))]
     return [
         _reduce_sparse(tensor, each, ignore_name_scope, process_set, how)

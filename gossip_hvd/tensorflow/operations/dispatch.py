@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from contextvars import ContextVar
 from functools import lru_cache, partial
+from math import prod
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -37,6 +38,8 @@ from gossip_hvd.tensorflow.variable_memory import native
 
 HOROVODS_DTYPES = (tf.int32, tf.int64, tf.float16, tf.float32, tf.float64)
 """The dtypes that Horovod takes in all its operations."""
+
+TENSORS = tf.Tensor | tf.IndexedSlices
 
 FEW = 1 << 12
 """Elements up to which this library reduces a tensor in less time than one of Horovod's cycles."""
@@ -184,7 +187,10 @@ def horovod_answers(process_set: Any, tensors: Sequence[Any], op: Any = None) ->
         return False
     if tensors[0].dtype not in HOROVODS_DTYPES or len({*dtypes_of(tensors)}) > 1:
         return False
-    sizes = [tensor.shape.num_elements() or 0 for tensor in tensors]
+    if tf.executing_eagerly():  # ``num_elements`` takes several times as long.
+        sizes = [prod(tensor.shape.as_list()) for tensor in tensors]
+    else:
+        sizes = [tensor.shape.num_elements() or 0 for tensor in tensors]
     if op is not None and max(sizes) > counting.MOST:
         return False
     if on_gpus:  # Horovod's ``join`` makes its zeros on one kind of device.
@@ -275,7 +281,7 @@ def _outermost_graph() -> Any:
 
 def tensor_of(value: Any) -> Any:
     """The value as a tensor; Keras's variables are accepted, and ``IndexedSlices`` stay."""
-    if isinstance(value, tf.Tensor | tf.IndexedSlices):
+    if isinstance(value, TENSORS):
         return value
     if hasattr(value, "path") and hasattr(value, "value"):
         value = native(value)

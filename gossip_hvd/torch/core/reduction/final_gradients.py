@@ -33,6 +33,7 @@ class FinalGradients:
         self._versions: dict[int, int] = {}
         self._norms: dict[int, torch.Tensor] = {}
         self._aliases: dict[int, weakref.ref[torch.Tensor]] = {}
+        self._are_final = False  # Backward has ended without a change, so none can follow.
 
     def arrived(self, parameter: torch.Tensor) -> bool:
         """Its hook runs; returns whether the gradient may be reduced now."""
@@ -65,7 +66,7 @@ class FinalGradients:
 
     def accept(self, members: Iterable[Named]) -> None:
         """These gradients are the ones to keep, also if the reduction has written them."""
-        for _, parameter in members:
+        for _, parameter in () if self._are_final else members:
             key = id(parameter)
             gradient = self._seen[key] = parameter.grad
             self._versions[key] = 0 if gradient is None else gradient._version
@@ -73,7 +74,7 @@ class FinalGradients:
     def changed(self, members: Iterable[Named]) -> list[Named]:
         """Return those whose gradient the program has changed since their hook ran in this pass."""
         found, seen = [], self._seen
-        for name, parameter in members:
+        for name, parameter in () if self._are_final else members:
             key, gradient = id(parameter), parameter.grad
             version = 0 if gradient is None else gradient._version
             if key in seen and (gradient is not seen[key] or version != self._versions[key]):
@@ -89,6 +90,7 @@ class FinalGradients:
             for parameter in [p for _, p in members if id(p) in new]:
                 self._compare_values(parameter)
         self._norms.clear()
+        self._are_final = not changed
         return changed
 
     def _compare_values(self, parameter: torch.Tensor) -> None:
@@ -102,6 +104,7 @@ class FinalGradients:
 
     def forget_pass(self) -> None:
         """The gradients of this pass have been reduced, or its backward has raised."""
+        self._are_final = False
         self._seen.clear()
         self._versions.clear()
         self._norms.clear()

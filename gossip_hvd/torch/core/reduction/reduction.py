@@ -315,7 +315,7 @@ class NodeReduction:
                 compat.increment_versions([parameter.grad])
             if len(bundle.ready) == len(bundle.members) and self._may_launch(bundle):
                 self._launch_early(bundle)
-            if self._under_way or not self._begun:
+            if not self._begun or (self._under_way and not self._host):
                 self._announce(wait=False)
 
     def _begin_pass(self) -> bool:
