@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from gossip_hvd import messages
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.auto.sampling.samples import Sample
+from gossip_hvd.auto.sampling.sampler import StepSampler
 from gossip_hvd.engine.weights.optimizer_state import OptimizerState
 
 
@@ -15,9 +13,7 @@ def is_repair_due(model: Model) -> bool:
     return model.engine.needs_merge or model.engine.replicas.wants_sample
 
 
-def repair_replicas(
-    model: Model, state: OptimizerState, read_weights: Callable[[], Sample | None]
-) -> None:
+def repair_replicas(model: Model, state: OptimizerState, sampler: StepSampler) -> None:
     """Merge the replicas if that is due, and sample the weights if the next round compares them."""
     engine = model.engine
     if engine.needs_merge:
@@ -25,8 +21,8 @@ def repair_replicas(
         model.session.replicas.mark_equal()
         if engine.replicas.is_unexpected and engine.replicas.weights_differ:
             messages.warn(f"drift: {model.number}", _merged(engine.number), where="job")
-    if engine.replicas.wants_sample and (sample := read_weights()) is not None:
-        engine.replicas.keep_sample(sample.values)
+    if engine.replicas.wants_sample and (sample := sampler.read_weights()) is not None:
+        engine.replicas.keep_sample(sample.values, sampler.weight_spacing)
 
 
 def _merged(reductions: int) -> str:

@@ -28,7 +28,8 @@ class FiniteWeights(Check):
         return self.sampler.chooses_method and bool(model and model.options.nan_policy == "raise")
 
     def is_due(self) -> bool:  # noqa: D102
-        is_turn = self._infinite is None or self.sampler.rounds % PERIOD == PERIOD - 1
+        period = PERIOD * self.sampler.weight_spacing
+        is_turn = self._infinite is None or self.sampler.rounds % period == period - 1
         return self.sampler.all_reduces and is_turn
 
     def on_weights(self, sample: Sample) -> None:  # noqa: D102

@@ -19,8 +19,9 @@ from gossip_hvd.advice import either
 from gossip_hvd.auto.sampling.check import Check
 from gossip_hvd.auto.sampling.gathering import FIRST
 from gossip_hvd.auto.sampling.sampler import Values
-from gossip_hvd.auto.sampling.samples import Sample, is_sampled
+from gossip_hvd.auto.sampling.samples import RAREST, Sample, is_sampled
 from gossip_hvd.auto.sampling.sketch import ROUNDING, Sketch
+from gossip_hvd.engine.weights.equal_replicas import FIRST_COMPARISON
 from gossip_hvd.job.agreement import gather_values
 
 START = 0
@@ -61,7 +62,11 @@ class Replicas(Check):
         elif is_broadcast_announced():
             self._is_due = False
         else:
-            self._is_due = self.checks.on and sampler.steps >= FIRST and is_sampled(sampler.count)
+            spacing = 1 if sampler.count == FIRST_COMPARISON else sampler.weight_spacing
+            is_turn = is_sampled(sampler.count) and (
+                spacing == 1 or sampler.count % (RAREST * spacing) == 0
+            )
+            self._is_due = self.checks.on and sampler.steps >= FIRST and is_turn
 
     def is_due(self) -> bool:  # noqa: D102
         return self._is_due

@@ -34,6 +34,7 @@ from gossip_hvd.adapter.variables.comparison import agreed_layout, comparable
 from gossip_hvd.adapter.variables.framework import (
     ABSENT,
     DENSE,
+    SPARSE,
     Action,
     BackwardOverlap,
     Framework,
@@ -351,6 +352,10 @@ class VariablesTraining:
         order = sorted(range(len(places)), key=places.__getitem__)
         own = {places[i]: gradients[i] for i in order}
         assert self._memory is not None
+        fields, kind = self.model.engine.layout.fields, self.framework.kind
+        self.sampler.sparse_bytes = sum(
+            fields[place].nbytes for place, one in own.items() if kind(one, self.how) == SPARSE
+        )
         packs = self.framework.packs(self._memory, own, self.how) if self.how.routes else []
         own = packed(own, packs)
         how = replace(
@@ -541,7 +546,7 @@ class VariablesTraining:
         )
 
     def _repair(self) -> None:
-        repair_replicas(self.model, self.optimizer()._state_to_merge(), self.sampler.read_weights)
+        repair_replicas(self.model, self.optimizer()._state_to_merge(), self.sampler)
 
     def call_on_host(self, action: Action, numbers: Sequence[Any]) -> None:
         """Call a function with the values of these scalar tensors, in every run of the step."""

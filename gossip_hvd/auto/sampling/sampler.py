@@ -25,6 +25,7 @@ from gossip_hvd.auto.sampling.samples import (
     Sample,
     TableGradient,
     is_sampled,
+    spacing_for,
 )
 from gossip_hvd.auto.tuner import tuner_of
 from gossip_hvd.engine.engine import Engine
@@ -151,6 +152,7 @@ class StepSampler:
         has_finding: whether the tuner has been given a reason not to gossip.
         errors: by topic, the errors that have removed subscribers.
         read_weights: returns a sample of the weights as they are now; the framework sets it.
+        sparse_bytes: of the weights whose gradients are sparse; the framework sets it.
     """
 
     def __init__(self, model: SampledModel) -> None:
@@ -164,7 +166,7 @@ class StepSampler:
         self.count, self.steps, self.era = 0, 0, [0, 0]
         self.chooses_method = self.exchanges and model.options.is_auto_method
         self._is_limited = model.options.forbids_gossip
-        self.total = self.rounds = 0
+        self.total = self.rounds = self.sparse_bytes = 0
         self.all_reduces = self.may_have_averaged = self.chooses_method
         self.hides_own_gradient = self.has_finding = self.is_resting = False
         self.errors: dict[str, Exception] = {}
@@ -184,6 +186,17 @@ class StepSampler:
         """Whether this rank only follows the steps of others, so that its weights say nothing."""
         model = self.model()
         return model is not None and model.engine.tuner.is_out_of_data
+
+    @property
+    def weight_spacing(self) -> int:
+        """How many times less often all weights are read; see ``spacing_for``.
+
+        It is 1 for rounds of this library, which read whole tables anyway.
+        """
+        model = self.model()
+        if not self.sparse_bytes or model is None or (self.exchanges and not model.uses_host):
+            return 1
+        return spacing_for(self.sparse_bytes, model.engine.layout.nbytes)
 
     @property
     def undecided(self) -> list[Subscriber]:

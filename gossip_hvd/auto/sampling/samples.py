@@ -20,6 +20,9 @@ Floats = NDArray[np.float64]
 RAREST = 128
 """The most reductions between two samples."""
 
+QUICKLY_READ = 1 << 23
+"""Bytes of weights whose sum does not show in the time of even the shortest steps."""
+
 TABLE_ROWS = 128
 """A parameter with fewer rows is no embedding table."""
 
@@ -134,3 +137,13 @@ def is_table(shape: Sequence[int]) -> bool:
 def is_sampled(count: int) -> bool:
     """True for reductions 1, 2, 3, 4, 6, 8, 12, 16, 24, …, and in the end for every ``RAREST``."""
     return count % min(RAREST, 1 << max(0, count.bit_length() - 2)) == 0
+
+
+def spacing_for(sparse_bytes: int, all_bytes: int) -> int:
+    """Return how many times less often all weights are read; a power of two.
+
+    A step touches only a few rows of a table with sparse gradients, but a sample sums all of them.
+    With this spacing, such tables cost a step no more than the other weights do.
+    """
+    tables_by_rest = sparse_bytes // max(all_bytes - sparse_bytes, QUICKLY_READ)
+    return 1 << tables_by_rest.bit_length()

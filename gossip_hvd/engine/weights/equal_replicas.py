@@ -53,6 +53,7 @@ class EqualReplicas:
         self._ends_every_step = self._is_watched = self._is_vote_due = self._knows_cause = False
         self._awaits_broadcast: Callable[[], bool] = lambda: False
         self._period, self._steps = PERIOD, 0
+        self._spacing = self._own_spacing = 1  # factors of the period: the agreed one, this rank's
         self._sample: tuple[int, Array] | None = None  # with the number of the next round
 
     def watch(
@@ -72,7 +73,7 @@ class EqualReplicas:
 
     def restart(self) -> None:
         """Vote in the next all-reduce, since the nodes have changed; all ranks must call."""
-        self._is_vote_due, self._period = self._is_watched, PERIOD
+        self._is_vote_due, self._period, self._spacing = self._is_watched, PERIOD, 1
 
     def suspect(self) -> None:
         """Note that the ranks may have got replicas of their own; all ranks must call."""
@@ -92,16 +93,22 @@ class EqualReplicas:
         rounds = self._rounds
         return rounds.method.needs.replicated and self._compares_in(rounds.number)
 
-    def keep_sample(self, values: Array) -> None:
-        """Keep some of this rank's weights for that round; all ranks take the same places."""
+    def keep_sample(self, values: Array, spacing: int) -> None:
+        """Keep some of this rank's weights for that round; all ranks take the same places.
+
+        Args:
+            values: the sample.
+            spacing: how many times less often this rank wants to take one; the largest wish holds.
+        """
         self._sample = self._rounds.number, values.astype(np.float64).ravel()
+        self._own_spacing = spacing
 
     def may_vote_in(self, number: int) -> bool:
         """Return whether the all-reduce of this round has a vote."""
         return self.may_differ or self._is_vote_due or self._compares_in(number)
 
     def _compares_in(self, number: int) -> bool:
-        is_periodic = number > 0 and number % self._period == 0
+        is_periodic = number > 0 and number % (self._period * self._spacing) == 0
         return self._is_watched and (is_periodic or number == FIRST_COMPARISON)
 
     def after_round(self, number: int, *, has_gossiped: bool, is_out_of_data: bool) -> Steps:
@@ -116,7 +123,7 @@ class EqualReplicas:
         has_skipped = has_gossiped and not is_in_step
         is_absent = has_skipped or is_out_of_data or self._awaits_broadcast()
         votes = yield from rounds.membership.transaction(self._vote(number, is_absent=is_absent))
-        is_any_absent, is_expected, samples_differ = votes
+        is_any_absent, is_expected, samples_differ, self._spacing = votes
         self._is_vote_due, self._steps = False, 0
         self.is_unexpected = samples_differ and not (is_expected or is_any_absent)
         self.may_differ = is_expected or self.is_unexpected
@@ -124,21 +131,22 @@ class EqualReplicas:
 
     def _vote(
         self, number: int, *, is_absent: bool
-    ) -> Generator[Subject, None, tuple[bool, bool, bool]]:
-        """Return whether a rank is absent, whether one expects a difference, and if one shows."""
+    ) -> Generator[Subject, None, tuple[bool, bool, bool, int]]:
+        """Return if a rank is absent, if one expects a difference, if one shows, and a spacing."""
         taken_before, sample = self._sample or (-1, np.empty(0))
         parts = np.array_split(sample, PARTS)
         expects, self._knows_cause = self.may_differ or self._knows_cause, False
         flags = is_absent, expects, taken_before != number, self._steps, -self._steps
         norms = [float(np.linalg.norm(part)) for part in parts]
         sums = [float(part.sum()) for part in parts]
-        largest, spread = yield from largest_and_spread(self._rounds, [*flags, *norms], sums)
+        numbers = [self._own_spacing, *flags, *norms]
+        (spacing, *largest), spread = yield from largest_and_spread(self._rounds, numbers, sums)
         is_any_absent, is_expected, lacks_sample, most_steps, negated_fewest, *norms = largest
         # Ranks that skip steps on their own could miss the merge; the checks warn of them.
         is_comparable = not lacks_sample and most_steps == -negated_fewest
         tolerances = ROUNDING * math.sqrt(1 + number) * np.array(norms)
         samples_differ = is_comparable and bool((spread > tolerances).any())
-        return bool(is_any_absent), bool(is_expected), samples_differ
+        return bool(is_any_absent), bool(is_expected), samples_differ, int(spacing)
 
     def compare_weights(self) -> Steps:
         """Set ``weights_differ`` by a checksum of all weights; all ranks must call, drained."""

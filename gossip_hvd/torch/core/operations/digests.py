@@ -21,6 +21,9 @@ REMEMBERED_FROM = 1 << 16
 
 MOST_REMEMBERED = 1 << 16
 
+CORNER = 256
+"""The values of a row that are compared first."""
+
 ROW = 1021
 """The 32-bit words in a row of the checksum; odd, so that changed signs do not cancel."""
 
@@ -52,13 +55,19 @@ def digest_of(tensor: torch.Tensor) -> str:
 
 def compare_tensors(ranks: Gatherer, tensors: Sequence[torch.Tensor], what: str) -> Comparison:
     """Find out which of these tensors have other bits on some rank; all ranks must call."""
-    mine = [None if tensor.is_meta else digest_of(tensor) for tensor in tensors]
+    # To hash a tensor takes about as long as to send it over a fast link.
+    corners = gather_if_different(ranks, [*map(_digest_of_corner, tensors)], f"parts of {what}")
+    known = {i for i, one in enumerate(zip(*corners, strict=True)) if all(one) and len({*one}) > 1}
+    mine = [
+        None if tensor.is_meta else "" if i in known else digest_of(tensor)
+        for i, tensor in enumerate(tensors)
+    ]
     every = gather_if_different(ranks, mine, f"hashes of {what}") or [mine]
     found = Comparison([], [])
     for i, hashes in enumerate(zip(*every, strict=True)):
         if None in hashes:
             found.offloaded.append(i)
-        elif len(set(hashes)) > 1:
+        elif i in known or len(set(hashes)) > 1:
             found.differing.append(i)
     return found
 
@@ -81,6 +90,14 @@ def dense_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
         sparse = tensor.to_sparse().coalesce()
         return [sparse.indices(), sparse.values()]
     return [tensor]
+
+
+def _digest_of_corner(tensor: torch.Tensor) -> str:
+    """Return a hash of the first values of a large, ordinary tensor; nothing for any other."""
+    is_dense = tensor.layout == torch.strided and not (tensor.is_quantized or tensor.is_meta)
+    if not is_dense or is_wrapper(tensor) or size_of(tensor) < REMEMBERED_FROM:
+        return ""
+    return _hash(tensor.detach()[(slice(2),) * (tensor.dim() - 1)][..., :CORNER])
 
 
 def _dense_digest(tensor: torch.Tensor) -> str:

@@ -38,6 +38,7 @@ from gossip_hvd.torch.core.operations.backend import (
 )
 from gossip_hvd.torch.core.operations.backend import horovod as hvd
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor, local
+from gossip_hvd.torch.core.operations.pieces import size_of
 from gossip_hvd.torch.core.reduction import privacy, sparse
 from gossip_hvd.torch.core.reduction.final_gradients import FinalGradients, changed_while_reduced
 from gossip_hvd.torch.core.reduction.flat import are_many_and_small, copy_from_flat, flatten
@@ -184,6 +185,13 @@ class NodeReduction:
         """Cut bundles for the present ranks; nodes of other sizes have had other ones."""
         named, cuts = self._members, () if self._host else self._reducers.cuts
         self._use(bundles_of(named, self.options.groups, self._bundle_bytes(named), cuts))
+
+    @property
+    def sparse_bytes(self) -> int:
+        """The bytes of the parameters whose gradients are reduced as rows."""
+        if not self._sparse or self.options.sparse_as_dense:
+            return 0
+        return sum(size_of(p) for p in self._parameters if id(p) in self._sparse)
 
     def forget_kinds(self) -> None:
         """Ask again which gradients are sparse: the ranks that reduce may know different ones."""

@@ -194,6 +194,7 @@ class Training:
             return
         self._find_leader()
         self._inform_engine()
+        self.sampler.sparse_bytes = self.reduction.sparse_bytes
         self._checked.reduced_in_node(self._early.blocked_by if self._early else None)
         self.model.reduced()
         if self._script.share_overflow(is_out_of_data=self.shadows.following) and self._early:
@@ -253,7 +254,7 @@ class Training:
         self.projections.due = not self.parameters.resting
         iterations.stepped(self.model)
         self.model.after_step()
-        repair_replicas(self.model, self.parameters.state, self.sampler.read_weights)
+        repair_replicas(self.model, self.parameters.state, self.sampler)
         self.model.count_step()
 
     def step_failed(self) -> None:
