@@ -19,6 +19,8 @@ a host, so that these are the bytes on its uplink.
 
 from __future__ import annotations
 
+import os
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import accumulate, pairwise
@@ -45,6 +47,13 @@ LARGEST = 1 << 30
 
 BATCH = 1 << 26
 """Bytes that are reduced or broadcast between hosts at once; the end of each counts as progress."""
+
+POLLED, POLLING_SECONDS = 1 << 20, 5e-3
+"""A collective of up to so many bytes is polled for so long, before its thread blocks.
+
+When two threads of a process block in Open MPI, as Horovod's does in every cycle, one may spin
+without yielding its core. If they share that core, the collective then takes several milliseconds.
+"""
 
 CONFIRMED = 16
 """One of so many messages of a chain is complete only when it has arrived, which shows progress."""
@@ -126,14 +135,17 @@ class Group:
             self.moved += 1
             part = values[start : start + step]
             if self._mpi_reduces(values, op) and (small or self._host_count == 1):
-                self._comm.Allreduce(self._mpi.IN_PLACE, part, self._operation(op))
+                self._allreduce_by_mpi(self._comm, part, op)
             elif small:
                 every = np.empty((self.size, part.size), part.dtype)
-                self._comm.Allgather(self._raw(part), self._raw(every))
+                _call(self._comm, "Allgather", every.nbytes, self._raw(part), self._raw(every))
                 combine(op, list(every), part)
             else:
                 taken = part if source is values else source[start : start + step]
                 self._allreduce(part, op, taken)
+
+    def _allreduce_by_mpi(self, comm: Any, values: Array, op: str) -> None:
+        _call(comm, "Allreduce", values.nbytes, self._mpi.IN_PLACE, values, self._operation(op))
 
     def _allreduce(self, values: Array, op: str, source: Array) -> None:
         large = values.nbytes >= LARGE * self._host_count and self._mpi_reduces(values, op)
@@ -147,7 +159,7 @@ class Group:
             mine = self._inside.Get_rank()
             share = values[shares[mine] : shares[mine + 1]]
             if self._mpi_reduces(share, op):
-                self._across.Allreduce(self._mpi.IN_PLACE, share, self._operation(op))
+                self._allreduce_by_mpi(self._across, share, op)
             else:
                 parts = _cuts(share.size, self._across.Get_size())
                 self._reduce_scatter(self._across, share, parts, op, share)
@@ -232,7 +244,8 @@ class Group:
         if self._mpi_reduces(values, op):
             counts = [b - a for a, b in pairwise(cuts)]
             result = np.empty_like(mine) if source is values else mine
-            comm.Reduce_scatter(source, result, counts, self._operation(op))
+            operation = self._operation(op)
+            _call(comm, "Reduce_scatter", values.nbytes, source, result, counts, operation)
             if result is not mine:
                 mine[...] = result
             return
@@ -242,7 +255,10 @@ class Group:
         sends[me] = 0
         receives = [mine.nbytes] * size
         receives[me] = 0
-        comm.Alltoallv(
+        _call(
+            comm,
+            "Alltoallv",
+            values.nbytes,
             [values.view(np.uint8), sends, [a * width for a in cuts[:-1]], self._mpi.BYTE],
             [_bytes(every), receives, [i * mine.nbytes for i in range(size)], self._mpi.BYTE],
         )
@@ -255,7 +271,7 @@ class Group:
         counts = [(b - a) * width for a, b in pairwise(cuts)]
         starts = [a * width for a in cuts[:-1]]
         everything = [values.view(np.uint8), counts, starts, self._mpi.BYTE]
-        comm.Allgatherv(self._mpi.IN_PLACE, everything)
+        _call(comm, "Allgatherv", values.nbytes, self._mpi.IN_PLACE, everything)
 
     def allgather(self, rows: Bytes, width: int, counts: Sequence[int]) -> Bytes:
         """Every rank's rows, by rank.
@@ -271,7 +287,8 @@ class Group:
         cuts = _ends(count * width for count in counts)
         out = aligned_bytes(cuts[-1])
         if out.size <= (LARGEST if self._host_count == 1 else min(LARGEST, BATCH)):
-            self._comm.Allgatherv([rows, self._mpi.BYTE], [out, _table(cuts), self._mpi.BYTE])
+            every = [out, _table(cuts), self._mpi.BYTE]
+            _call(self._comm, "Allgatherv", out.size, [rows, self._mpi.BYTE], every)
             return out
         if out.size <= LARGEST:
             most, ends = max(1, BATCH // self.size), np.array(cuts[1:])
@@ -300,9 +317,8 @@ class Group:
         out = aligned_bytes(receives[-1])
         most = max(map(sum, (*splits, *zip(*splits, strict=True))))  # the same on all ranks
         if most * width <= (LARGEST if self._host_count == 1 else min(LARGEST, BATCH)):
-            self._comm.Alltoallv(
-                [rows, _table(sends), self._mpi.BYTE], [out, _table(receives), self._mpi.BYTE]
-            )
+            tables = [rows, _table(sends), self._mpi.BYTE], [out, _table(receives), self._mpi.BYTE]
+            _call(self._comm, "Alltoallv", most * width, *tables)
             return out
         self._exchange(
             [rows[a:b] for a, b in pairwise(sends)], [out[a:b] for a, b in pairwise(receives)]
@@ -327,9 +343,22 @@ class Group:
     def broadcast(self, arrays: Sequence[Bytes], root: int) -> None:
         """Overwrite these arrays with those of the rank at position ``root``."""
         arrays = [array for array in arrays if array.size and self.size > 1]
+        small = [array for array in arrays if array.size < LARGE]
+        if len(small) < 2:
+            self._broadcast_each(arrays, root)
+            return
+        # Inside a host every array takes collectives of its own.
+        cuts = _ends(array.size for array in small)
+        joined = np.concatenate(small) if self.rank == root else np.empty(cuts[-1], np.uint8)
+        self._broadcast_each([joined, *(array for array in arrays if array.size >= LARGE)], root)
+        if self.rank != root:
+            for array, start in zip(small, cuts, strict=False):
+                array[...] = joined[start : start + array.size]
+
+    def _broadcast_each(self, arrays: Sequence[Bytes], root: int) -> None:
         if self._host_count == 1 or (len(arrays) == 1 and arrays[0].size <= EAGER):
             for part in (part for array in arrays for part in _pieces(array, LARGEST)):
-                self._comm.Bcast(self._raw(part), root)
+                _call(self._comm, "Bcast", part.size, self._raw(part), root)
             return
         batch: list[Bytes] = []
         free = most = min(LARGEST, BATCH)
@@ -350,10 +379,12 @@ class Group:
             shares.append(data[cuts[me] : cuts[me + 1]])
             if self._host_of[self.rank] != host:
                 continue
+            ends: tuple[Any, Any]
             if me == place:
-                self._inside.Scatterv([data, _table(cuts), self._mpi.BYTE], self._mpi.IN_PLACE, me)
+                ends = [data, _table(cuts), self._mpi.BYTE], self._mpi.IN_PLACE
             else:
-                self._inside.Scatterv(None, self._raw(shares[-1]), place)
+                ends = None, self._raw(shares[-1])
+            _call(self._inside, "Scatterv", data.size, *ends, place)
         if self._across != self._mpi.COMM_NULL:
             self._relay([part for share in shares for part in _pieces(share, EAGER)], host)
         for data in arrays:
@@ -386,7 +417,10 @@ class Group:
         if max(cuts[-1], self.size * max(b - a for a, b in pairwise(cuts))) * width <= LARGEST:
             every = np.empty((self.size, out.size), rows.dtype)
             starts = [i * out.nbytes for i in range(self.size + 1)]
-            self._comm.Alltoallv(
+            _call(
+                self._comm,
+                "Alltoallv",
+                rows.nbytes,
                 [_bytes(rows), _table([a * width for a in cuts]), self._mpi.BYTE],
                 [_bytes(every), _table(starts), self._mpi.BYTE],
             )
@@ -404,6 +438,20 @@ class Group:
 
     def _raw(self, values: Array) -> list[Any]:
         return [_bytes(values), self._mpi.BYTE]
+
+
+def _call(comm: Any, collective: str, nbytes: int, *arguments: Any) -> None:
+    """Call one of MPI's collectives; all ranks must give the same ``nbytes``, see ``POLLED``."""
+    if nbytes > POLLED:
+        getattr(comm, collective)(*arguments)
+        return
+    request = getattr(comm, f"I{collective.lower()}")(*arguments)
+    deadline = time.monotonic() + POLLING_SECONDS
+    while not request.Test():
+        os.sched_yield()
+        if time.monotonic() > deadline:
+            request.Wait()
+            return
 
 
 def _bytes(values: Array) -> Bytes:

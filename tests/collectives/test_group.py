@@ -147,6 +147,50 @@ def test_a_broadcast_of_many_arrays_shows_its_progress(me: Rank) -> None:
             assert group.moved > 40
 
 
+class Recorded:
+    """A communicator that notes the names of the collectives which are called."""
+
+    def __init__(self, comm, names):
+        self._comm, self._names = comm, names
+
+    def __getattr__(self, name):
+        if not name.startswith(("Get_", "Free")):
+            self._names.append(name)
+        return getattr(self._comm, name)
+
+
+def collectives_of(group: Group) -> list[str]:
+    names = []
+    group._comm, group._inside = Recorded(group._comm, names), Recorded(group._inside, names)
+    return names
+
+
+@on_ranks([Job(4)], bare=True)
+def test_many_small_arrays_are_broadcast_as_one(me: Rank) -> None:
+    lengths = (*range(300), LARGE, 5)
+    for group in groups(me):
+        found, called = [values(me.rank, n, "uint8") for n in lengths], collectives_of(group)
+        group.broadcast(found, 1)
+        assert all(np.array_equal(one, values(1, one.size, "uint8")) for one in found)
+        assert len(called) <= 4
+
+
+@on_ranks([Job(4)], bare=True)
+def test_small_collectives_do_not_block_beside_horovods_thread(me: Rank) -> None:
+    for group in groups(me):
+        called = collectives_of(group)
+        for length, op in ((8, "sum"), (8, "max"), (20_000, "sum"), (20_000, "max")):
+            mine = values(me.rank, length, "float32")
+            group.reduce_scatter(mine, [length * i // 4 for i in range(5)], op)
+            group.allgather(mine.view(np.uint8), 4, [length] * 4)
+            group.alltoall(mine.view(np.uint8), 4, [[length // 4] * 4] * 4)
+            group.broadcast([mine.copy().view(np.uint8)], 0)
+            group.allreduce(mine, op)
+            assert np.array_equal(mine, reduced(range(4), length, "float32", op))
+        assert called
+        assert all(name.startswith("I") for name in called), called
+
+
 @on_ranks(JOBS, bare=True)
 def test_allgather_of_uneven_numbers(me: Rank) -> None:
     for group in groups(me):

@@ -166,9 +166,9 @@ class Communicator:
     def Ibcast(self, data: Any, root: int) -> Request:
         return self._scatter([_bytes(data)] * len(self._ranks), _bytes(data), root)
 
-    def Scatterv(self, every: Any, mine: Any, root: int) -> None:
+    def Iscatterv(self, every: Any, mine: Any, root: int) -> Request:
         own = None if mine is Network.IN_PLACE else _bytes(mine)
-        self._scatter(self._parts(every) if root == self._me else [], own, root).Wait()
+        return self._scatter(self._parts(every) if root == self._me else [], own, root)
 
     def _reducing(self, parts: Sequence[Any], result: Any, op: np.ufunc) -> Iterator[Messages]:
         """Send part i to rank i, and reduce what arrives in the order of ranks."""
@@ -177,9 +177,9 @@ class Communicator:
         with np.errstate(all="ignore"):
             op.reduce(every, axis=0, dtype=result.dtype, out=result)
 
-    def Reduce_scatter(self, source: Any, result: Any, counts: list[int], op: np.ufunc) -> None:
+    def Ireduce_scatter(self, source: Any, result: Any, counts: list[int], op: np.ufunc) -> Request:
         parts = np.split(source, [*accumulate(counts)][:-1])
-        Request(self._links, self._reducing(parts, result, op)).Wait()
+        return Request(self._links, self._reducing(parts, result, op))
 
     def Iallreduce(self, _: object, values: Any, op: np.ufunc) -> Request:
         def steps(size: int) -> Iterator[Messages]:
@@ -192,9 +192,10 @@ class Communicator:
 
         return Request(self._links, steps(len(self._ranks)))
 
-    Issend, Iallgatherv = Isend, Iallgather
+    Issend, Iallgatherv, Ialltoallv = Isend, Iallgather, Ialltoall
     Allgather = Allgatherv = _blocking(Iallgather)
     Alltoallv, Allreduce = _blocking(Ialltoall), _blocking(Iallreduce)
+    Scatterv, Reduce_scatter = _blocking(Iscatterv), _blocking(Ireduce_scatter)
     Barrier, Bcast = _blocking(Ibarrier), _blocking(Ibcast)
 
 
