@@ -11,6 +11,7 @@ from gossip_hvd.tensorflow.operations.dispatch import (
     differentiable,
     dtypes_of,
     gathered,
+    gathered_together,
     horovod_arguments,
     rank_in,
     reduce_dense,
@@ -82,6 +83,9 @@ def grouped_allgather(
         return [with_rows(out, x) for out, x in zip(outputs, inputs, strict=True)]
 
     def by_horovod(inputs: Sequence[Any]) -> list[Any]:
+        if tf.executing_eagerly() and len({*dtypes_of(inputs)}) == 1:  # Each would take a cycle.
+            how = horovod_arguments("allgather", name, ignore_name_scope, process_set)
+            return gathered_together(inputs, "allgather", **how)
         names = [name and f"{name}_{i}" for i in range(len(inputs))]
         which = [
             horovod_arguments("allgather", each, ignore_name_scope, process_set) for each in names

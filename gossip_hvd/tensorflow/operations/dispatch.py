@@ -39,6 +39,9 @@ from gossip_hvd.tensorflow.variable_memory import native
 HOROVODS_DTYPES = (tf.int32, tf.int64, tf.float16, tf.float32, tf.float64)
 """The dtypes that Horovod takes in all its operations."""
 
+BlockingCall = Callable[[str, Sequence[Array], str | None, dict[str, Any]], list[Array]]
+"""Takes an operation's kind, its arrays, its name and the further fields of its request."""
+
 TENSORS = tf.Tensor | tf.IndexedSlices
 
 FEW = 1 << 12
@@ -99,7 +102,7 @@ def world_operation(
     return list(results) if isinstance(results, list | tuple) else [results]
 
 
-def blocking_call() -> Callable[[str, Sequence[Array], str | None, dict[str, Any]], list[Array]]:
+def blocking_call() -> BlockingCall:
     """Return what runs an operation on arrays, and books its time on the script's present line."""
     if line := traced_line():
         session.current().service(ScriptCalls).begun += 1
@@ -361,10 +364,24 @@ def reducible(tensor: Any, what: str) -> Any:
 
 def gathered(tensor: Any, what: str, **arguments: Any) -> Any:
     """Horovod's ``allgather``, with input and result checked."""
-    tensor, ranks = countable(tensor, what), len(arguments["process_set"].ranks or ())
-    if checks_sizes.get():
-        counting.warn_before_gathering(what, tensor.shape.num_elements() or 0, ranks)
-    return countable(horovod.allgather(tensor, **arguments), f"the result of {what}")
+    return gathered_together([tensor], what, **arguments)[0]
+
+
+def gathered_together(tensors: Sequence[Any], what: str, **arguments: Any) -> list[Any]:
+    """The same for tensors of one dtype, as one operation."""
+    is_checked = checks_sizes.get()
+    if is_checked or not tf.executing_eagerly():
+        tensors = [countable(tensor, what) for tensor in tensors]
+    if is_checked:
+        largest = max(tensor.shape.num_elements() or 0 for tensor in tensors)
+        counting.warn_before_gathering(what, largest, len(arguments["process_set"].ranks or ()))
+    if len(tensors) == 1:
+        results = [horovod.allgather(tensors[0], **arguments)]
+    else:
+        results = horovod.grouped_allgather([*tensors], **arguments)
+    if is_checked or not tf.executing_eagerly():
+        return [countable(one, f"the result of {what}") for one in results]
+    return [*results]
 
 
 def unless_refused(

@@ -2,11 +2,13 @@
 
 It cannot while a rank is in ``join``, or if the result has more elements than it counts. This
 library then does the work. Outside a graph, Horovod's refusal tells all ranks so. A graph cannot
-catch an error, so there the ranks first count themselves, once in each run.
+catch an error, so there the ranks first count themselves, once in each run. They do so before a
+group of tensors too.
 """
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,6 +23,7 @@ from gossip_hvd.job import session
 from gossip_hvd.tensorflow.operations.dispatch import (
     FEW,
     HOROVODS_DTYPES,
+    BlockingCall,
     blocking_call,
     checks_sizes,
     dtypes_of,
@@ -60,15 +63,18 @@ def horovod_first(
     current, dtypes = session.current(), {*dtypes_of(tensors)}
     if current.scope == "node" or has_gpu_operations() or not dtypes <= {*HOROVODS_DTYPES}:
         return by_library(tensors)
-    # Horovod chooses the names of a group itself, and cannot divide a scalar into rows.
-    is_group = len(tensors) > 1 and (kind == "reducescatter" or tf.executing_eagerly())
+    # Horovod's groups have one dtype, and in a graph it would choose their names itself.
+    is_eager = tf.executing_eagerly()
+    is_unfit = len(dtypes) > 1 if is_eager else len(tensors) > 1 and kind == "reducescatter"
     lacks_rows = kind != "broadcast" and any(tensor.shape.rank == 0 for tensor in tensors)
-    if is_group or lacks_rows or current.world.size == 1:
+    if is_unfit or lacks_rows or current.world.size == 1:
         return by_library(tensors)
     token = checks_sizes.set(False)
     try:
-        if not tf.executing_eagerly():
+        if not is_eager:
             return _in_graph(name or traced_name(f"{kind}.ranks"), tensors, by_horovod, by_library)
+        if len(tensors) > 1:
+            return (by_horovod if _group_matches(kind, name, tensors) else by_library)(tensors)
         if kind in CACHED:
             return _gather_now(kind, tensors[0], by_horovod, by_library)
         size = prod(tensors[0].shape)  # It is equal on all ranks.
@@ -78,6 +84,22 @@ def horovod_first(
         return unless_refused(kind, tensors, *ways)
     finally:
         checks_sizes.reset(token)
+
+
+def _count_ranks(call: BlockingCall, name: str | None, largest: int, key: int = 0) -> bool:
+    """Return whether no rank is in ``join``, none has too large a tensor, and all have this key."""
+    ranks = session.current().world.size
+    vote = np.array([largest * ranks <= counting.MOST, key], np.int64)
+    (total,) = call("allreduce", [vote], name and f"{name}.ranks", {"op": "sum"})
+    return bool(total.tolist() == [ranks, ranks * key])
+
+
+def _group_matches(kind: str, name: str | None, tensors: Sequence[Any]) -> bool:
+    """Return whether Horovod can carry out a group now; it might refuse only a part of it."""
+    shapes = [tensor.shape.as_list() for tensor in tensors]
+    common = [shape[1:] for shape in shapes] if kind == "allgather" else shapes
+    key = zlib.crc32(f"{kind} {tensors[0].dtype.name} {common}".encode())
+    return _count_ranks(blocking_call(), name, sum(map(prod, shapes)), key)
 
 
 def _gather_now(kind: str, tensor: Any, by_horovod: ByHorovod, by_library: ByLibrary) -> list[Any]:
@@ -128,10 +150,8 @@ class RollCall:
         count = blocking_call()
 
         def call(*sizes: Any) -> np.bool_:
-            ranks = session.current().world.size
-            fits = max([self.largest, *map(int, sizes)]) * ranks <= counting.MOST
-            vote, name = np.array([fits], np.int32), f"{min(self.names)}.ranks"
-            return np.bool_(count("allreduce", [vote], name, {"op": "sum"})[0] == ranks)
+            largest = max([self.largest, *map(int, sizes)])
+            return np.bool_(_count_ranks(count, min(self.names), largest))
 
         # Python would get a copy of each tensor.
         sizes = [tf.size(one, tf.int64) for one in tensors if not one.shape.is_fully_defined()]
