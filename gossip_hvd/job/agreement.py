@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -12,6 +13,9 @@ from numpy.typing import NDArray
 from gossip_hvd.buffer.pieces import pieces_of
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job.package_versions import PACKAGE_OF_FACT, override_advice
+
+CORNER = 256
+"""The values of a row that are compared before the whole tensor."""
 
 
 class Gatherer(Protocol):
@@ -53,6 +57,26 @@ def find_differing(ranks: Gatherer, digests: Sequence[str], what: str) -> list[i
     """The positions at which the ranks' lists of hashes differ; all ranks must call."""
     every = gather_if_different(ranks, [*digests], f"hashes of {what}")
     return [i for i, column in enumerate(zip(*every, strict=True)) if len(set(column)) > 1]
+
+
+def find_evidently_differing(ranks: Gatherer, corners: Sequence[str], what: str) -> set[int]:
+    """Return the positions of the tensors that need no hash of all their bits; all ranks must call.
+
+    To hash a tensor takes about as long as to send it over a fast link.
+
+    Args:
+        ranks: the ranks to compare.
+        corners: for each tensor a hash of its ``corner_of``; empty where a rank has none.
+        what: the user's call.
+    """
+    every = gather_if_different(ranks, [*corners], f"parts of {what}")
+    return {i for i, one in enumerate(zip(*every, strict=True)) if all(one) and len({*one}) > 1}
+
+
+def corner_of(shape: Sequence[int]) -> tuple[slice, ...]:
+    """Return the index of a few first values of a tensor; empty for one that is small itself."""
+    is_large = math.prod(shape) > 64 * CORNER
+    return (*[slice(2)] * (len(shape) - 1), slice(CORNER)) if is_large else ()
 
 
 ADVICE = "Give every rank the same settings and packages."

@@ -23,7 +23,13 @@ from gossip_hvd.adapter.variables.front import VariablesGossip, front_of
 from gossip_hvd.adapter.variables.training import backend_variable, trainings
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import digest_of_array, find_differing, gather_values
+from gossip_hvd.job.agreement import (
+    corner_of,
+    digest_of_array,
+    find_differing,
+    find_evidently_differing,
+    gather_values,
+)
 from gossip_hvd.job.means import mean_over
 from gossip_hvd.job.transfers import report_transfer_once
 from gossip_hvd.tensorflow.buffers import buffers_among
@@ -82,7 +88,7 @@ def _broadcast_now(variables: Sequence[Any], root_rank: int, state: Sequence[Any
         return [one for training in trainings([adapter]) for one in training.among(variables)]
 
     with broadcasting(world, "finish exchanges", root_rank, sent), current.collectives.steady():
-        differing = find_differing(world, [*map(_digest_of, variables)], "broadcast_variables")
+        differing = _find_differing(variables, "broadcast_variables")
         # One variable is sent in any case, so that a wrong root_rank is always an error.
         smallest = sorted(range(len(variables)), key=lambda i: np.prod(variables[i].shape))[:1]
         _broadcast_with_progress([variables[i] for i in differing or smallest], root_rank)
@@ -97,8 +103,21 @@ def _broadcast_now(variables: Sequence[Any], root_rank: int, state: Sequence[Any
 
 def copy_from_rank(variables: Sequence[Any], root_rank: int, what: str) -> None:
     """Overwrite those variables that differ between the ranks; all must call, with the same."""
-    for i in find_differing(session.current().world, [*map(_digest_of, variables)], what):
+    for i in _find_differing(variables, what):
         _broadcast(variables[i], root_rank, what)
+
+
+def _find_differing(variables: Sequence[Any], what: str) -> list[int]:
+    """Return the positions of the variables whose bits differ between ranks; all must call."""
+    world = session.current().world
+    known = find_evidently_differing(world, [*map(_digest_of_corner, variables)], what)
+    digests = ["" if i in known else _digest_of(one) for i, one in enumerate(variables)]
+    return sorted({*known, *find_differing(world, digests, what)})
+
+
+def _digest_of_corner(variable: Any) -> str:
+    corner = corner_of((values := np.asarray(_values(variable))).shape)
+    return digest_of_array(values[corner]) if corner else ""
 
 
 def _digest_of(variable: Any) -> str:
@@ -375,7 +394,9 @@ def _path(variable: Any) -> str:
 
 
 def _values(variable: Any) -> Any:
-    """A variable's values on the host, whichever framework it belongs to."""
+    """A variable's values on the host, whichever framework it belongs to; not to be written to."""
+    if callable(read := getattr(backend_variable(variable), "value", None)):  # TensorFlow's
+        return np.asarray(read())  # ``numpy`` would copy them.
     numpy = getattr(variable, "numpy", None)
     return numpy() if numpy is not None else variable
 

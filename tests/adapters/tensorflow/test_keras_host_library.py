@@ -113,6 +113,18 @@ def test_one_step_function_trains_as_one_process(me: Rank) -> None:
 
 
 @on_ranks([SINGLE])
+def test_a_table_whose_rows_horovod_gathers_is_read_less_often(me: Rank) -> None:
+    def spacing(**options):
+        with scripted({0: "host"}), mock.patch("gossip_hvd.auto.sampling.samples.QUICKLY_READ", 1):
+            return (
+                Run(me, **options).train(2).model.optimizer._gossip_adapter.sampler.weight_spacing
+            )
+
+    assert spacing() > 1
+    assert spacing(sparse_as_dense=True) == 1
+
+
+@on_ranks([SINGLE])
 def test_accumulated_eager_and_compiled_steps_are_those_of_the_exact_all_reduce(me: Rank) -> None:
     cases = [
         ({"backward_passes_per_step": 2}, {}),

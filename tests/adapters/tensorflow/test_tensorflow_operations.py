@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
+import horovod.tensorflow as horovod
 import numpy as np
 import pytest
 import tensorflow as tf
@@ -17,6 +20,7 @@ from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.joining import TAIL
 from gossip_hvd.errors import ConfigError, OperationError
 from gossip_hvd.job import session
+from gossip_hvd.tensorflow import variables
 
 PAIRS = on(("tensorflow",), UNEVEN[:2])
 TWO_BY_TWO = on(("tensorflow",), BOTH_SCOPES)
@@ -173,6 +177,47 @@ def test_gathers_that_horovod_has_cached_go_on_when_a_rank_joins(me: Rank) -> No
             np.testing.assert_array_equal([rows, doubled], [x, 2 * x])
             np.testing.assert_array_equal(part, x[:2])
         hvd.join()
+
+
+@on_ranks(on(("tensorflow",), [Job(2, "world")]))
+def test_a_group_is_one_operation_of_horovods_until_a_rank_joins(me: Rank) -> None:
+    def check(ranks):
+        rows = hvd.grouped_allgather([tf.fill([me.rank + 1, i], me.rank) for i in (1, 2, 3)])
+        for i, one in enumerate(rows, 1):
+            np.testing.assert_array_equal(one, [[r] * i for r in ranks for _ in range(r + 1)])
+        parts = hvd.grouped_reducescatter([tf.ones([2, i]) for i in (1, 2)], op=hvd.Sum)
+        assert [part.numpy().tolist() for part in parts] == [[[len(ranks)] * i] for i in (1, 2)]
+
+    for _ in range(2):
+        with (
+            mock.patch.object(horovod, "grouped_allgather", wraps=horovod.grouped_allgather) as one,
+            mock.patch.object(
+                horovod, "grouped_reducescatter", wraps=horovod.grouped_reducescatter
+            ) as other,
+        ):
+            check([0, 1])
+            check([0, 1])
+            if me.rank:
+                check([1])
+            hvd.join()
+        assert one.call_count == other.call_count == 2
+    for unlike in ([tf.ones([1]), tf.ones([1, 1 + me.rank])], [tf.ones([1])] * (2 + me.rank)):
+        with pytest.raises(HorovodInternalError, match=r"Mismatched.*ranks 0 and 1"):
+            hvd.grouped_allgather(unlike)
+
+
+@on_ranks(on(("tensorflow",), [Job(2, "world")]))
+def test_a_broadcast_hashes_only_variables_that_begin_alike(me: Rank) -> None:
+    def state(rank):
+        last = np.ones([300, 300], np.float32)
+        last[-1, -1] = rank
+        return [np.full([300, 300], rank, np.float32), last]
+
+    mine = [*map(tf.Variable, state(me.rank))]
+    with mock.patch.object(variables, "_digest_of", wraps=variables._digest_of) as hashing:
+        hvd.broadcast_variables(mine, 1)
+    assert [call.args[0] is mine[1] for call in hashing.call_args_list] == [True]
+    np.testing.assert_array_equal(mine, state(1))
 
 
 @on_ranks(on(("tensorflow",), [Job(2, "world")]))

@@ -23,6 +23,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.checks import masks
 from gossip_hvd.torch.core.model import resuming
+from gossip_hvd.torch.core.model.broadcasting import broadcast_differing
 from gossip_hvd.torch.core.model.buffers import broadcast_model
 from gossip_hvd.torch.core.operations import digests
 from gossip_hvd.torch.core.step import parameters
@@ -98,6 +99,28 @@ def test_a_merge_allocates_only_pieces_and_hashes_a_frozen_base_once(me: Rank) -
     assert hashed.count(model.base.data_ptr()) == 1
     assert torch.equal(model.teacher, large_model(0.5).teacher)
     assert not model.table.any()
+
+
+@on_ranks([Job(2)])
+def test_a_broadcast_hashes_only_tensors_that_begin_alike(me: Rank) -> None:
+    def state(rank):
+        random = torch.Generator().manual_seed(rank)
+        last = torch.ones(300, 300)
+        last[-1, -1] = rank
+        transposed = torch.ones(300, 300).cumsum(0)
+        return {
+            "random": torch.randn(300, 300, generator=random),
+            "last": last,
+            "equal": transposed.t().contiguous().t() if rank else transposed,
+        }
+
+    mine = state(me.rank)
+    with mock.patch.object(digests, "digest_of", wraps=digests.digest_of) as hashing:
+        differing = broadcast_differing(mine, 1)
+    names = {tensor.data_ptr(): name for name, tensor in mine.items()}
+    assert [names[call.args[0].data_ptr()] for call in hashing.call_args_list] == ["equal", "last"]
+    assert [names[tensor.data_ptr()] for tensor in differing] == ["last", "random"]
+    assert all(torch.equal(mine[name], tensor) for name, tensor in state(1).items())
 
 
 @on_ranks([Job(2)])

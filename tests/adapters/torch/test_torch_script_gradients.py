@@ -220,4 +220,5 @@ def test_what_gossip_would_break_forbids_it_before_the_data_allow_it(me: Rank) -
     for words, habit in HABITS.items():
         cause, is_shuffled = causes_against_gossip(me, **habit)
         assert words in cause, (words, cause)
+        assert type(horovod.global_process_set).__module__.startswith("horovod.")  # unwatched
         assert words or (cause, is_shuffled) == ("", True)

@@ -12,7 +12,13 @@ from typing import NamedTuple
 
 import torch
 
-from gossip_hvd.job.agreement import Gatherer, digest, gather_if_different
+from gossip_hvd.job.agreement import (
+    Gatherer,
+    corner_of,
+    digest,
+    find_evidently_differing,
+    gather_if_different,
+)
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.operations.pieces import bytes_of, is_wrapper, pieces, size_of
 
@@ -20,9 +26,6 @@ REMEMBERED_FROM = 1 << 16
 """The bytes from which a checksum costs less than a hash."""
 
 MOST_REMEMBERED = 1 << 16
-
-CORNER = 256
-"""The values of a row that are compared first."""
 
 ROW = 1021
 """The 32-bit words in a row of the checksum; odd, so that changed signs do not cancel."""
@@ -55,9 +58,7 @@ def digest_of(tensor: torch.Tensor) -> str:
 
 def compare_tensors(ranks: Gatherer, tensors: Sequence[torch.Tensor], what: str) -> Comparison:
     """Find out which of these tensors have other bits on some rank; all ranks must call."""
-    # To hash a tensor takes about as long as to send it over a fast link.
-    corners = gather_if_different(ranks, [*map(_digest_of_corner, tensors)], f"parts of {what}")
-    known = {i for i, one in enumerate(zip(*corners, strict=True)) if all(one) and len({*one}) > 1}
+    known = find_evidently_differing(ranks, [*map(_digest_of_corner, tensors)], what)
     mine = [
         None if tensor.is_meta else "" if i in known else digest_of(tensor)
         for i, tensor in enumerate(tensors)
@@ -95,9 +96,8 @@ def dense_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
 def _digest_of_corner(tensor: torch.Tensor) -> str:
     """Return a hash of the first values of a large, ordinary tensor; nothing for any other."""
     is_dense = tensor.layout == torch.strided and not (tensor.is_quantized or tensor.is_meta)
-    if not is_dense or is_wrapper(tensor) or size_of(tensor) < REMEMBERED_FROM:
-        return ""
-    return _hash(tensor.detach()[(slice(2),) * (tensor.dim() - 1)][..., :CORNER])
+    corner = corner_of(tensor.shape) if is_dense and not is_wrapper(tensor) else ()
+    return digest([_on_host(bytes_of(tensor.detach()[corner]))]) if corner else ""
 
 
 def _dense_digest(tensor: torch.Tensor) -> str:
