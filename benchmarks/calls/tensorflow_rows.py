@@ -33,7 +33,20 @@ def calls(hvd: Any) -> Iterator[Row]:
                 named = tf.function(partial(call, name=f"{kind}_{size}"))
                 yield Row(f"{kind} in a graph, {label}", partial(named, tensor), repeats)
     many = [tf.random.normal([1000]) for _ in range(200)]
-    yield Row("grouped_allreduce of 200", partial(hvd.grouped_allreduce, many), 10)
+    yield Row("allreduce, 4 kB", partial(hvd.allreduce, many[0]), 40)
+    lookups = tf.IndexedSlices(tf.random.normal([512, 32]), tf.range(512), tf.constant([999, 32]))
+    yield Row("allreduce, 512 sparse rows", partial(hvd.allreduce, lookups), 20)
+    for kind in ("allreduce", "allgather", "reducescatter"):
+        yield Row(f"grouped_{kind} of 200", partial(getattr(hvd, f"grouped_{kind}"), many), 10)
+    own = [tf.random.normal([1024, 1024], hvd.rank()) for _ in range(25)]
+    weights = [*map(tf.Variable, own)]
+
+    def from_rank_0() -> None:
+        for variable, values in zip(weights, own, strict=True):
+            variable.assign(values)
+        hvd.broadcast_variables(weights, 0)
+
+    yield Row("broadcast_variables, 100 MB", from_rank_0, 3)
 
     def in_one_graph(call: Callable[..., Any], count: int, name: str) -> Callable[[], object]:
         variables = [*map(tf.Variable, many[:count])]

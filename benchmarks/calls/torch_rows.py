@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from math import ceil
 from typing import Any, NamedTuple
 
 import torch
@@ -29,6 +30,7 @@ def calls(hvd: Any) -> Iterator[Row]:
     flag = torch.ones(1)
     yield Row("allreduce by Max, 1 value", partial(hvd.allreduce, flag, name="m", op=hvd.Max), 40)
     many = [torch.randn(1000) for _ in range(200)]
+    yield Row("allreduce by Max, 4 kB", partial(hvd.allreduce, many[0], name="n", op=hvd.Max), 40)
 
     def all_at_once(begin: Callable[..., Any], tensors: list[torch.Tensor], name: str) -> None:
         for handle in [begin(one, name=f"{name}.{i}") for i, one in enumerate(tensors)]:
@@ -36,26 +38,51 @@ def calls(hvd: Any) -> Iterator[Row]:
 
     for name, begin, tensors in (
         ("200 allreduce_async", hvd.allreduce_async, many),
+        ("200 allreduce_async by Max", partial(hvd.allreduce_async, op=hvd.Max), many),
         ("200 broadcast_async", partial(hvd.broadcast_async, root_rank=0), many),
         ("8 allgather_async", hvd.allgather_async, many[:8]),
         ("200 allgather_async", hvd.allgather_async, many),
     ):
         yield Row(name, partial(all_at_once, begin, tensors, name), 20)
     yield Row("grouped_allreduce of 200", partial(hvd.grouped_allreduce, many, name="group"), 20)
+    yield Row("grouped_allgather of 200", partial(hvd.grouped_allgather, many, name="rows"), 20)
     yield Row("barrier", hvd.barrier, 40)
     yield Row("broadcast_object", partial(hvd.broadcast_object, {"epoch": 3}), 40)
     scores = [{"id": i, "score": i / 7} for i in range(50_000)]
     yield Row("allgather_object, 50,000 rows", partial(hvd.allgather_object, scores), 3)
 
 
+def broadcasts(hvd: Any) -> Iterator[Row]:
+    """Yield the calls with which a script begins; the ranks' weights differ before each."""
+
+    def from_rank_0(model: nn.Module, firsts: list[torch.Tensor]) -> None:
+        torch._foreach_add_(firsts, hvd.rank())
+        hvd.broadcast_parameters(model.state_dict(), 0)
+
+    for label, width, depth in (("1,000 tensors", 64, 500), ("100 MB", 1024, 25)):
+        model = nn.Sequential(*(nn.Linear(width, width) for _ in range(depth)))
+        firsts = [parameter.data.view(-1)[:1] for parameter in model.parameters()]
+        yield Row(f"broadcast_parameters, {label}", partial(from_rank_0, model, firsts), 3)
+        optimizer = torch.optim.SGD(model.parameters(), 1e-4, momentum=0.9)
+        model(torch.ones(width)).sum().backward()
+        optimizer.step()
+        call = partial(hvd.broadcast_optimizer_state, optimizer, 0)
+        yield Row(f"broadcast_optimizer_state, {label}", call, 3)
+
+
 class Job(NamedTuple):
-    """A model with its inputs and its optimizer; ``passes`` are accumulated in each step."""
+    """A model with its inputs and its optimizer.
+
+    ``passes`` are accumulated in each step. Several ``steps`` are timed as one, since a median does
+    not show work that is done in only a few of them.
+    """
 
     model: nn.Module
     inputs: Callable[[], torch.Tensor]
     kind: type[torch.optim.Optimizer]
     repeats: int
     passes: int = 1
+    steps: int = 1
 
 
 def jobs() -> dict[str, Job]:
@@ -65,33 +92,41 @@ def jobs() -> dict[str, Job]:
     def stack(norm: Callable[[int], nn.Module], depth: int) -> nn.Module:
         return nn.Sequential(*(one for _ in range(depth) for one in (nn.Linear(64, 64), norm(64))))
 
-    tiny = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
-    table = nn.Sequential(nn.Embedding(500_000, 32, sparse=True), nn.Linear(32, 1))
+    def tiny() -> nn.Module:
+        return nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+
+    def lookups(count: int, repeats: int, steps: int = 1) -> Job:
+        table = nn.Sequential(nn.Embedding(count, 32, sparse=True), nn.Linear(32, 1))
+        return Job(table, partial(torch.randint, count, (512,)), sgd, repeats, steps=steps)
+
     encoder = nn.TransformerEncoderLayer(128, 4, 256, batch_first=True)
     return {
-        "4 tensors": Job(tiny, rows, sgd, 100),
+        "4 tensors": Job(tiny(), rows, sgd, 100),
         "1,000 tensors": Job(stack(nn.LayerNorm, 250), rows, adam, 10),
         "four passes": Job(stack(nn.BatchNorm1d, 20), rows, sgd, 20, passes=4),
-        "a sparse table of 64 MB": Job(table, partial(torch.randint, 500_000, (512,)), sgd, 40),
+        "a sparse table of 64 MB": lookups(500_000, 40),
         "a transformer layer": Job(encoder, partial(torch.randn, 8, 32, 128), adam, 20),
+        "4 tensors, 128 in a row": Job(tiny(), rows, sgd, 1, steps=128),
+        "a sparse table of 512 MB, 128 in a row": lookups(4_000_000, 1, steps=128),
     }
 
 
-def step_of(job: Job, model: nn.Module, optimizer: torch.optim.Optimizer) -> Callable[[], None]:
-    """Return a training step; DDP reduces only in its last pass."""
+def row_of(name: str, job: Job, model: nn.Module, optimizer: torch.optim.Optimizer) -> Row:
+    """Return the row of a job's steps; DDP reduces only in a step's last pass."""
 
     def backward() -> None:
         model(job.inputs()).square().mean().backward()
 
-    def step() -> None:
-        optimizer.zero_grad()
-        for _ in range(job.passes - 1):
-            with getattr(model, "no_sync", torch.enable_grad)():
-                backward()
-        backward()
-        optimizer.step()
+    def train() -> None:
+        for _ in range(job.steps):
+            optimizer.zero_grad()
+            for _ in range(job.passes - 1):
+                with getattr(model, "no_sync", torch.enable_grad)():
+                    backward()
+            backward()
+            optimizer.step()
 
-    return step
+    return Row(f"step, {name}", train, job.repeats, ceil(WARM_STEPS / job.steps))
 
 
 def steps(hvd: Any, options: dict[str, Any]) -> Iterator[Row]:
@@ -104,7 +139,7 @@ def steps(hvd: Any, options: dict[str, Any]) -> Iterator[Row]:
             **options,
         )
         hvd.broadcast_parameters(job.model.state_dict(), 0)
-        yield Row(f"step, {name}", step_of(job, job.model, optimizer), job.repeats, WARM_STEPS)
+        yield row_of(name, job, job.model, optimizer)
 
 
 def ddp_steps(attach: Callable[..., object] | None) -> Iterator[Row]:
@@ -114,4 +149,4 @@ def ddp_steps(attach: Callable[..., object] | None) -> Iterator[Row]:
         optimizer = job.kind(model.parameters(), 1e-4)
         if attach is not None:
             attach(model, optimizer)
-        yield Row(f"step, {name}", step_of(job, model, optimizer), job.repeats, WARM_STEPS)
+        yield row_of(name, job, model, optimizer)

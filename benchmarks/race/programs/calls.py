@@ -39,7 +39,7 @@ def rows_of_pytorch() -> Iterable[Row]:
     """Start Horovod's interface for PyTorch, and return its rows."""
     hvd, rows = map(import_module, (f"{given.library}.torch", "benchmarks.calls.torch_rows"))
     hvd.init()
-    return chain(rows.calls(hvd), rows.steps(hvd, OPTIONS))
+    return chain(rows.calls(hvd), rows.broadcasts(hvd), rows.steps(hvd, OPTIONS))
 
 
 def rows_of_ddp() -> Iterable[Row]:
