@@ -116,8 +116,8 @@ def headline() -> str:
     return (
         f"Two simulated machines with {TASKS[FINE_TUNING].megabits} Mbit/s and {ROUND_TRIP} ms "
         f"between them fine-tune distilgpt2, which has {whole[0].run['weights'] / 1e6:.0f} million "
-        f"weights, **faster than one machine: {speedup(lora):.1f} times with LoRA, and "
-        f"{speedup(whole):.1f} times with all weights** "
+        f"weights, **faster than one machine: {speedup(lora):.2f} times with LoRA, and "
+        f"{speedup(whole):.2f} times with all weights** "
         "([figures and losses](docs/reference/results.md#one-configuration-on-two-hosts)).\n"
     )
 

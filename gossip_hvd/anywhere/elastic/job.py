@@ -142,8 +142,8 @@ class LastingJob:
     def _sleep_until_due(self) -> bool:
         """Sleep until there may be something to do; returns False once the job has stopped."""
         is_busy = self.operations.pending or self._is_voting or self.links.busy
-        busy_pause = max(BUSY_PAUSE, poll_pause(self.links.round_trip))
-        earliest = time.monotonic() + (busy_pause if is_busy else IDLE_PAUSE)
+        pause = max(BUSY_PAUSE, poll_pause(self.links.round_trip)) if is_busy else IDLE_PAUSE
+        earliest = time.monotonic() + pause
         if not self._is_voting:  # A vote also depends on timers and on the program's progress.
             self.links.wait_for_traffic(LONGEST_PAUSE)
         return not self._closed.wait(earliest - time.monotonic())
