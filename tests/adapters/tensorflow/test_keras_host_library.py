@@ -115,12 +115,15 @@ def test_one_step_function_trains_as_one_process(me: Rank) -> None:
 @on_ranks([SINGLE])
 def test_a_table_whose_rows_horovod_gathers_is_read_less_often(me: Rank) -> None:
     def spacing(**options):
-        with scripted({0: "host"}), mock.patch("gossip_hvd.auto.sampling.samples.QUICKLY_READ", 1):
-            return (
-                Run(me, **options).train(2).model.optimizer._gossip_adapter.sampler.weight_spacing
-            )
+        model = keras.Sequential([keras.Input((), dtype="int32"), keras.layers.Embedding(1000, 1)])
+        quickly_read = mock.patch("gossip_hvd.auto.sampling.samples.QUICKLY_READ", 1000)
+        with scripted({0: "host"}), quickly_read:
+            optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(), method="auto", **options)
+            model.compile(optimizer, "mse")
+            model.fit(np.arange(8), np.zeros([8, 1]), batch_size=4, verbose=0)
+            return optimizer._gossip_adapter.sampler.weight_spacing
 
-    assert spacing() > 1
+    assert spacing() == 8
     assert spacing(sparse_as_dense=True) == 1
 
 
