@@ -74,9 +74,12 @@ def find_evidently_differing(ranks: Gatherer, corners: Sequence[str], what: str)
 
 
 def corner_of(shape: Sequence[int]) -> tuple[slice, ...]:
-    """Return the index of a few first values of a tensor; empty for one that is small itself."""
+    """Return the index of some values in a tensor's last row; empty if the tensor is small.
+
+    The first row of an embedding table often holds the zeros for padding.
+    """
     is_large = math.prod(shape) > 64 * CORNER
-    return (*[slice(2)] * (len(shape) - 1), slice(CORNER)) if is_large else ()
+    return (*[slice(-1, None)] * (len(shape) - 1), slice(CORNER)) if is_large else ()
 
 
 ADVICE = "Give every rank the same settings and packages."

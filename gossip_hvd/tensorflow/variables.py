@@ -396,7 +396,8 @@ def _path(variable: Any) -> str:
 def _values(variable: Any) -> Any:
     """A variable's values on the host, whichever framework it belongs to; not to be written to."""
     if callable(read := getattr(backend_variable(variable), "value", None)):  # TensorFlow's
-        return np.asarray(read())  # ``numpy`` would copy them.
+        tensor = read()  # ``numpy`` copies, but NumPy cannot take scalars of all dtypes by itself.
+        return np.asarray(tensor) if tensor.shape.rank else tensor.numpy()
     numpy = getattr(variable, "numpy", None)
     return numpy() if numpy is not None else variable
 

@@ -14,6 +14,7 @@ from gossip_hvd.tensorflow.operations.dispatch import (
     differentiable,
     dtypes_of,
     horovod_arguments,
+    is_subset,
     reduction_name,
     size_of,
     tensor_of,
@@ -134,6 +135,8 @@ def grouped_reducescatter(
         return [with_rows(out, x) for out, x in zip(outputs, inputs, strict=True)]
 
     def reduce(*inputs: Any) -> list[Any]:
+        if op in (horovod.Min, horovod.Max, horovod.Product) and not is_subset(process_set):
+            return by_library(inputs)  # Horovod only adds.
         return horovod_first("reducescatter", name, process_set, inputs, by_horovod, by_library)
 
     def backward(gradients: Sequence[Any], outputs: Sequence[Any]) -> list[Any]:

@@ -221,6 +221,21 @@ def test_a_broadcast_hashes_only_variables_that_begin_alike(me: Rank) -> None:
 
 
 @on_ranks(on(("tensorflow",), [Job(2, "world")]))
+def test_scalar_variables_of_other_dtypes_are_broadcast(me: Rank) -> None:
+    number, text = tf.Variable(float(me.rank), dtype="bfloat16"), tf.Variable(f"rank {me.rank}")
+    hvd.broadcast_variables([number, text], 1)
+    assert (float(number.numpy()), text.numpy()) == (1.0, b"rank 1")
+
+
+@on_ranks(on(("tensorflow",), [Job(2, "world")]))
+def test_a_reducescatter_takes_the_maximum(me: Rank) -> None:
+    mine = tf.fill([2], float(me.rank))
+    for scatter in both_ways(lambda x: hvd.grouped_reducescatter([x, -x], op=hvd.Max)):
+        np.testing.assert_array_equal(scatter(mine), [[1], [0]])
+    np.testing.assert_array_equal(hvd.reducescatter(mine, op=hvd.Max), [1])
+
+
+@on_ranks(on(("tensorflow",), [Job(2, "world")]))
 def test_horovod_gathers_in_a_graph_also_for_a_rank_that_needs_no_result(me: Rank) -> None:
     @tf.function
     def gather(x):

@@ -123,6 +123,14 @@ def test_a_broadcast_hashes_only_tensors_that_begin_alike(me: Rank) -> None:
     assert all(torch.equal(mine[name], tensor) for name, tensor in state(1).items())
 
 
+@pytest.mark.skipif(not hasattr(torch, "uint4"), reason="this PyTorch has no such dtype")
+@on_ranks([Job(2)])
+def test_a_dtype_that_pytorch_cannot_copy_is_broadcast(me: Rank) -> None:
+    bits = torch.full((200, 400), me.rank, dtype=torch.uint8)
+    hvd.broadcast_parameters({"weight": bits.view(torch.uint4)}, 1)
+    assert (bits == 1).all()
+
+
 @on_ranks([Job(2)])
 def test_weights_that_one_rank_has_offloaded_are_left_alone(me: Rank) -> None:
     model = nn.Linear(2, 2)

@@ -94,7 +94,7 @@ def dense_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
 
 
 def _digest_of_corner(tensor: torch.Tensor) -> str:
-    """Return a hash of the first values of a large, ordinary tensor; nothing for any other."""
+    """Return a hash of a few values of a large, ordinary tensor; nothing for any other."""
     is_dense = tensor.layout == torch.strided and not (tensor.is_quantized or tensor.is_meta)
     corner = corner_of(tensor.shape) if is_dense and not is_wrapper(tensor) else ()
     return digest([_on_host(bytes_of(tensor.detach()[corner]))]) if corner else ""
