@@ -53,7 +53,7 @@ def calls(hvd: Any) -> Iterator[Row]:
 
 
 def broadcasts(hvd: Any) -> Iterator[Row]:
-    """Yield the calls with which a script begins; the ranks' weights differ before each."""
+    """Yield the calls with which a script begins; each tensor differs in its first value."""
 
     def from_rank_0(model: nn.Module, firsts: list[torch.Tensor]) -> None:
         torch._foreach_add_(firsts, hvd.rank())
