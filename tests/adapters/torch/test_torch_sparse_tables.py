@@ -13,10 +13,12 @@ from scripted import scripted
 from warned import warned
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.adapter.registry import running
 from gossip_hvd.auto.sampling import samples
 from gossip_hvd.engine.weights.equal_replicas import PERIOD
 from gossip_hvd.errors import NotFiniteError
 from gossip_hvd.torch.core.checks import checked_steps
+from gossip_hvd.torch.core.step.events import trainings
 
 MB = 1 << 20
 ROWS, SPACING = 1000, 4
@@ -79,6 +81,24 @@ def test_one_row_that_differs_is_found_even_if_only_one_rank_reads_less_often(me
         assert me.gather(run.table.weight[777].item()) == [0, 1]
         run.train(1)
         assert me.gather(run.table.weight[777].item()) == [0.5, 0.5]
+
+
+@on_ranks([Job(2, "world")])
+def test_a_table_that_has_been_frozen_delays_no_sample(me: Rank) -> None:
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Embedding(ROWS, 1, sparse=True), torch.nn.Linear(1, 1))
+    with scripted({0: "host"}), small_tables_count():
+        plain = torch.optim.SGD(model.parameters(), 0.01)
+        optimizer = hvd.DistributedOptimizer(plain, method="auto")
+        (training,) = (one for one in trainings(running()) if one.optimizer.found() is optimizer)
+        for is_trained, spacing in ((True, SPACING), (False, 1)):
+            model[0].requires_grad_(is_trained)
+            for _ in range(3):
+                optimizer.zero_grad()
+                model(torch.arange(4)).sum().backward()
+                optimizer.step()
+            assert training.model.uses_host
+            assert training.sampler.weight_spacing == spacing
 
 
 @on_ranks([Job(2, "world")])

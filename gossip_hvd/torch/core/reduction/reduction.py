@@ -188,10 +188,12 @@ class NodeReduction:
 
     @property
     def sparse_bytes(self) -> int:
-        """The bytes of the parameters whose gradients are reduced as rows."""
+        """The bytes of the trained parameters whose gradients are reduced as rows."""
         if not self._sparse or self.options.sparse_as_dense:
             return 0
-        return sum(size_of(p) for p in self._parameters if id(p) in self._sparse)
+        return sum(
+            size_of(p) for p in self._parameters if id(p) in self._sparse and p.requires_grad
+        )
 
     def forget_kinds(self) -> None:
         """Ask again which gradients are sparse: the ranks that reduce may know different ones."""
