@@ -182,14 +182,11 @@ class Requests:
 
     def __init__(self, key: str, partners: tuple[int, ...]) -> None:
         self.calls, self.partners, self.complete = Calls(key), partners, 0
-        self._place = Place(self, 1)
 
     def count(self) -> Place:
         """Count one more request."""
         self.calls.begun += 1
-        if self._place.sequence <= self.complete:  # Requests in a row share one.
-            self._place = Place(self, self.complete + 1)
-        return self._place
+        return Place(self, self.complete + 1)
 
 
 class Place(NamedTuple):

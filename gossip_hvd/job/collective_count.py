@@ -32,7 +32,10 @@ def _count(current: Session, *, watches: bool) -> int:
         return count
     if not isinstance(uses := current.closers.get("uses of Horovod"), _DirectUses):
         uses = current.closers["uses of Horovod"] = _DirectUses(horovod.global_process_set)
-    uses.watch() if watches else uses()
+    if watches:
+        uses.watch()
+    else:
+        uses()
     return count + uses.count
 
 

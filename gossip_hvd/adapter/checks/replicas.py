@@ -62,10 +62,9 @@ class Replicas(Check):
         elif is_broadcast_announced():
             self._is_due = False
         else:
-            spacing = 1 if sampler.count == FIRST_COMPARISON else sampler.weight_spacing
-            is_turn = is_sampled(sampler.count) and (
-                spacing == 1 or sampler.count % (RAREST * spacing) == 0
-            )
+            count, spacing = sampler.count, sampler.weight_spacing
+            is_spaced = spacing > 1 and count != FIRST_COMPARISON
+            is_turn = count % (RAREST * spacing) == 0 if is_spaced else is_sampled(count)
             self._is_due = self.checks.on and sampler.steps >= FIRST and is_turn
 
     def is_due(self) -> bool:  # noqa: D102

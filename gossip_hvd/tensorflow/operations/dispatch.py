@@ -39,6 +39,9 @@ from gossip_hvd.tensorflow.variable_memory import native
 HOROVODS_DTYPES = (tf.int32, tf.int64, tf.float16, tf.float32, tf.float64)
 """The dtypes that Horovod takes in all its operations."""
 
+NOT_SUMS = (horovod.Min, horovod.Max, horovod.Product)
+"""The reductions over all ranks that this library always carries out itself."""
+
 BlockingCall = Callable[[str, Sequence[Array], str | None, dict[str, Any]], list[Array]]
 """Takes an operation's kind, its arrays, its name and the further fields of its request."""
 
@@ -181,7 +184,7 @@ def horovod_answers(process_set: Any, tensors: Sequence[Any], op: Any = None) ->
     """
     if is_subset(process_set):
         return True
-    if session.current().scope == "node" or op in (horovod.Min, horovod.Max, horovod.Product):
+    if session.current().scope == "node" or op in NOT_SUMS:
         return False
     if op == horovod.Adasum:
         return True

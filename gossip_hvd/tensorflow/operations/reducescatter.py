@@ -10,6 +10,7 @@ import tensorflow as tf
 
 from gossip_hvd.tensorflow.operations.allgather import allgather
 from gossip_hvd.tensorflow.operations.dispatch import (
+    NOT_SUMS,
     countable,
     differentiable,
     dtypes_of,
@@ -135,7 +136,7 @@ def grouped_reducescatter(
         return [with_rows(out, x) for out, x in zip(outputs, inputs, strict=True)]
 
     def reduce(*inputs: Any) -> list[Any]:
-        if op in (horovod.Min, horovod.Max, horovod.Product) and not is_subset(process_set):
+        if op in NOT_SUMS and not is_subset(process_set):
             return by_library(inputs)  # Horovod only adds.
         return horovod_first("reducescatter", name, process_set, inputs, by_horovod, by_library)
 

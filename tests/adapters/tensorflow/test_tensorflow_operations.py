@@ -207,7 +207,7 @@ def test_a_group_is_one_operation_of_horovods_until_a_rank_joins(me: Rank) -> No
 
 
 @on_ranks(on(("tensorflow",), [Job(2, "world")]))
-def test_a_broadcast_hashes_only_variables_that_begin_alike(me: Rank) -> None:
+def test_a_broadcast_hashes_only_variables_whose_corners_are_equal(me: Rank) -> None:
     def state(rank):
         last = np.ones([300, 300], np.float32)
         last[-1, -1] = rank

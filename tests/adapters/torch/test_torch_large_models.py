@@ -102,7 +102,7 @@ def test_a_merge_allocates_only_pieces_and_hashes_a_frozen_base_once(me: Rank) -
 
 
 @on_ranks([Job(2)])
-def test_a_broadcast_hashes_only_tensors_that_begin_alike(me: Rank) -> None:
+def test_a_broadcast_hashes_only_tensors_whose_corners_are_equal(me: Rank) -> None:
     def state(rank):
         random = torch.Generator().manual_seed(rank)
         last = torch.ones(300, 300)

@@ -11,7 +11,6 @@ rank knows the others' sizes, so they could not agree beforehand to do without H
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
 from typing import Any
 
 import horovod.torch as horovod
@@ -106,13 +105,12 @@ class HorovodOperation(Pending):
         if result is None:
             return self._without_result()
         results = result if type(result) is tuple else (result,)
-        if self._is_plain and not call.inplace and call.kind != "alltoall":
-            if call.kind == "allgather":
-                _require_countable(call, results)
-            return result
         if call.kind in GATHERS:
-            _require_countable(call, results)
-        return call.deliver(results)
+            for one in results:
+                if one.numel() > counting.MOST:
+                    countable(one, f"the result of {call.kind}", call.name, rows=True)
+        is_as_expected = self._is_plain and not call.inplace and call.kind != "alltoall"
+        return result if is_as_expected else call.deliver(results)
 
     def _wait(self, handle: int) -> None:
         for _ in range(BRIEF_POLLS if len(_under_way) > 1 else 0):
@@ -158,12 +156,6 @@ class HorovodOperation(Pending):
 def _poll_all() -> None:
     for operation in [*_under_way]:
         operation.poll()
-
-
-def _require_countable(call: Call, results: Sequence[torch.Tensor]) -> None:
-    for one in results:
-        if one.numel() > counting.MOST:
-            countable(one, f"the result of {call.kind}", call.name, rows=True)
 
 
 def _start(call: Call, name: str, members: Any, is_plain: bool) -> Any:
