@@ -57,7 +57,7 @@ STACKS = (
         "floor", "3.10", "1.23", "openmpi=4.1", "3.1", torch="2.0", tensorflow="2.13.1",
         pip=(
             "ml_dtypes==0.2.0", "matplotlib==3.7.0", "rich==11.0.0", "pyparsing==3.0.9",
-            "cryptography==38.0.4", "humanize==4.16.0", "psutil==5.9.0",
+            "cryptography==38.0.4", "humanize==4.16.0", "psutil==5.9.0", "xxhash==3.1.0",
         ),
     ),
     Stack("aurora", "3.10", "1.26", "mpich=4", "3.1", torch="2.1", tensorflow="2.15.0"),

@@ -34,6 +34,7 @@ from gossip_hvd.job.agreement import (
     Gatherer,
     digest,
     gather_values,
+    quick_digest,
     require_success,
 )
 from gossip_hvd.topology.nodes import Cluster
@@ -157,7 +158,7 @@ def _gathered(party: Party, mine: Content) -> list[tuple[str, list[Any]]]:
     """For each rank of this node: its tree as JSON, and its tensors' names, kinds and digests."""
     alone = len(party.writers.nodes[party.node]) == 1
     tensors = [
-        [name, t.kind.dtype, t.kind.shape, "" if alone else digest([t.data.data])]
+        [name, t.kind.dtype, t.kind.shape, "" if alone else quick_digest([t.data.data])]
         for name, t in zip(mine.names, mine.tensors, strict=True)
     ]
     # Two messages: the trees are large, and stay text.

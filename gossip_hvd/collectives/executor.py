@@ -193,10 +193,11 @@ class Executor:
         group = self._groups[request.members]
         root = self.sets[request.members].index(request.root)
         inputs, outputs = _taken(request, asked)
-        for source, target in zip(inputs, outputs, strict=True):
-            if group.rank == root and source is not target:
+        is_root = group.rank == root
+        group.broadcast([one.view(np.uint8) for one in (inputs if is_root else outputs)], root)
+        for source, target in zip(inputs, outputs, strict=False):
+            if is_root and source is not target:
                 np.copyto(target, source)
-        group.broadcast([target.view(np.uint8) for target in outputs], root)
         return outputs
 
     def _add_process_set(self, response: Response, asked: Asked | None) -> list[Array]:

@@ -21,9 +21,10 @@ from __future__ import annotations
 
 import os
 import time
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -48,12 +49,15 @@ LARGEST = 1 << 30
 BATCH = 1 << 26
 """Bytes that are reduced or broadcast between hosts at once; the end of each counts as progress."""
 
-POLLED, POLLING_SECONDS = 1 << 20, 5e-3
-"""A collective of up to so many bytes is polled for so long, before its thread blocks.
+POLLING_SECONDS = 0.1
+"""A request is polled for so long, before its thread blocks.
 
 When two threads of a process block in Open MPI, as Horovod's does in every cycle, one may spin
-without yielding its core. If they share that core, the collective then takes several milliseconds.
+without yielding its core. If they share that core, each wait then takes several milliseconds.
 """
+
+POLLED = 1 << 20
+"""Bytes up to which any collective is polled; MPI's blocking ones have further algorithms."""
 
 CONFIRMED = 16
 """One of so many messages of a chain is complete only when it has arrived, which shows progress."""
@@ -215,8 +219,7 @@ class Group:
             self._across.Isend(self._raw(leaving), (me + 1) % hosts),
         ]
         yield
-        self._mpi.Request.Waitall(requests)
-        self.moved += 1
+        self._complete(requests)
 
     def _shares(self, length: int) -> list[int]:
         """Where the share of each rank of this host starts, and the end."""
@@ -271,7 +274,7 @@ class Group:
         counts = [(b - a) * width for a, b in pairwise(cuts)]
         starts = [a * width for a in cuts[:-1]]
         everything = [values.view(np.uint8), counts, starts, self._mpi.BYTE]
-        _call(comm, "Allgatherv", values.nbytes, self._mpi.IN_PLACE, everything)
+        _wait(comm.Iallgatherv(self._mpi.IN_PLACE, everything))
 
     def allgather(self, rows: Bytes, width: int, counts: Sequence[int]) -> Bytes:
         """Every rank's rows, by rank.
@@ -337,11 +340,11 @@ class Group:
 
     def _complete(self, requests: Iterable[MPI.Request]) -> None:
         for request in requests:
-            request.Wait()
+            _wait(request)
             self.moved += 1
 
     def broadcast(self, arrays: Sequence[Bytes], root: int) -> None:
-        """Overwrite these arrays with those of the rank at position ``root``."""
+        """Overwrite these arrays with those of the rank at position ``root``, which only reads."""
         arrays = [array for array in arrays if array.size and self.size > 1]
         small = [array for array in arrays if array.size < LARGE]
         if len(small) < 2:
@@ -371,38 +374,35 @@ class Group:
         self._broadcast(batch, root)
 
     def _broadcast(self, arrays: Sequence[Bytes], root: int) -> None:
-        """Scatter in the root's host, pass the shares from host to host, all-gather in each."""
-        place, host = self._local_rank_of[root], self._host_of[root]
-        me, shares = self._inside.Get_rank(), []
-        for data in arrays:
-            cuts = self._shares(data.size)
-            shares.append(data[cuts[me] : cuts[me + 1]])
-            if self._host_of[self.rank] != host:
-                continue
-            ends: tuple[Any, Any]
-            if me == place:
-                ends = [data, _table(cuts), self._mpi.BYTE], self._mpi.IN_PLACE
-            else:
-                ends = None, self._raw(shares[-1])
-            _call(self._inside, "Scatterv", data.size, *ends, place)
-        if self._across != self._mpi.COMM_NULL:
-            self._relay([part for share in shares for part in _pieces(share, EAGER)], host)
-        for data in arrays:
-            self._gather(self._inside, data, self._shares(data.size))
-        self.moved += 1
+        """Broadcast in the root's host, pass the shares from host to host, all-gather in each.
 
-    def _relay(self, parts: Sequence[Bytes], first: int) -> None:
-        """Receive each part from the host before this one, and pass it on; ``first`` has them."""
-        comm, hosts, me = self._across, self._across.Get_size(), self._across.Get_rank()
-        before, after = (me - 1) % hosts, (me + 1) % hosts
-        receives = [] if me == first else [comm.Irecv(self._raw(p), before) for p in parts]
-        sends = []
-        for i, part in enumerate(parts):
-            self._complete(receives[i : i + 1])
-            if after != first:
-                send = comm.Isend if (i + 1) % CONFIRMED else comm.Issend
-                sends.append(send(self._raw(part), after))
+        A host gathers one array while the next ones travel.
+        """
+        place, first = self._local_rank_of[root], self._host_of[root]
+        me, host, hosts = self._inside.Get_rank(), self._host_of[self.rank], self._host_count
+        before, after = (host - 1) % hosts, (host + 1) % hosts
+        tables = [self._shares(data.size) for data in arrays]
+        shares = [data[cuts[me] : cuts[me + 1]] for data, cuts in zip(arrays, tables, strict=True)]
+        parts = [[*_pieces(share, EAGER)] for share in shares]
+        receives = deque(
+            self._across.Irecv(self._raw(part), before)
+            for part in (() if host == first else chain(*parts))
+        )
+        sends: list[MPI.Request] = []
+        for data, cuts, some in zip(arrays, tables, parts, strict=True):
+            if host == first:
+                _wait(self._inside.Ibcast(self._raw(data), place))
+            for part in some:
+                if receives:
+                    self._complete([receives.popleft()])
+                if after != first:
+                    is_confirmed = (len(sends) + 1) % CONFIRMED == 0
+                    send = self._across.Issend if is_confirmed else self._across.Isend
+                    sends.append(send(self._raw(part), after))
+            if host != first:
+                self._gather(self._inside, data, cuts)
         self._complete(sends)
+        self.moved += 1
 
     def reduce_scatter(self, rows: Array, cuts: Sequence[int], op: str) -> Array:
         """This rank's part of the reduction of a 1-D array over all ranks.
@@ -445,7 +445,11 @@ def _call(comm: Any, collective: str, nbytes: int, *arguments: Any) -> None:
     if nbytes > POLLED:
         getattr(comm, collective)(*arguments)
         return
-    request = getattr(comm, f"I{collective.lower()}")(*arguments)
+    _wait(getattr(comm, f"I{collective.lower()}")(*arguments))
+
+
+def _wait(request: MPI.Request) -> None:
+    """Return when a request is complete; see ``POLLING_SECONDS``."""
     deadline = time.monotonic() + POLLING_SECONDS
     while not request.Test():
         os.sched_yield()

@@ -78,6 +78,6 @@ def reduced(request: Request, terms: Collection[bytes], size: int) -> list[Array
 def deliver(response: Response, outputs: Sequence[Array]) -> None:
     """Write the result of a response into the outputs of the request."""
     start = 0
-    for target, length in zip(outputs, nbytes(response.request), strict=True):
+    for target, length in zip(outputs, nbytes(response.request), strict=False):
         target[...] = np.frombuffer(response.values, target.dtype, target.size, start)
         start += length

@@ -58,7 +58,8 @@ class NamedOperations(ABC):
             name: unique among operations under way; None takes the next number of this kind.
             inputs: contiguous 1-D arrays, not to be changed before the handle is done.
             shapes: their real shapes.
-            outputs: where to write results that have the inputs' shapes; may be the inputs.
+            outputs: where to write results that have the inputs' shapes; may be the inputs. The
+                root of a broadcast needs none.
             awaited: whether the caller's next call is ``wait``, which may then do the work.
             details: further fields of ``Request``.
 

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import hashlib
 import json
-import math
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
+import numpy as np
+import xxhash
 from numpy.typing import NDArray
 
 from gossip_hvd.buffer.pieces import pieces_of
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job.package_versions import PACKAGE_OF_FACT, override_advice
-
-CORNER = 256
-"""The values of a row that are compared before the whole tensor."""
 
 
 class Gatherer(Protocol):
@@ -28,18 +26,25 @@ class Gatherer(Protocol):
 
 
 def digest(pieces: Iterable[bytes | memoryview]) -> str:
-    """A hash by which ranks compare bytes without sending them."""
+    """Return a SHA-256 hash; files of earlier releases hold it, so it must not change."""
     whole = hashlib.sha256()
     for piece in pieces:
         whole.update(piece)
     return whole.hexdigest()[:32]
 
 
+def quick_digest(pieces: Iterable[bytes | memoryview]) -> str:
+    """Return a hash by which ranks compare weights; SHA-256 is slower than a fast link."""
+    whole = xxhash.xxh3_128()
+    for piece in pieces:
+        whole.update(piece)
+    return whole.hexdigest()
+
+
 def digest_of_array(array: NDArray[Any]) -> str:
-    """The hash of an array's bits, in the order of its elements; only pieces of it are copied."""
-    return digest(
-        array[(*index, ...)].tobytes() for index in pieces_of(array.shape, array.itemsize)
-    )
+    """The hash of an array's bits, in the order of its elements; at most pieces are copied."""
+    pieces = (array[(*index, ...)] for index in pieces_of(array.shape, array.itemsize))
+    return quick_digest(piece.ravel().view(np.uint8).data for piece in pieces)
 
 
 def gather_values(ranks: Gatherer, mine: object, what: str) -> list[Any]:
@@ -57,29 +62,6 @@ def find_differing(ranks: Gatherer, digests: Sequence[str], what: str) -> list[i
     """The positions at which the ranks' lists of hashes differ; all ranks must call."""
     every = gather_if_different(ranks, [*digests], f"hashes of {what}")
     return [i for i, column in enumerate(zip(*every, strict=True)) if len(set(column)) > 1]
-
-
-def find_evidently_differing(ranks: Gatherer, corners: Sequence[str], what: str) -> set[int]:
-    """Return the positions of the tensors that need no hash of all their bits; all ranks must call.
-
-    To hash a tensor takes about as long as to send it over a fast link.
-
-    Args:
-        ranks: the ranks to compare.
-        corners: for each tensor a hash of its ``corner_of``; empty where a rank has none.
-        what: the user's call.
-    """
-    every = gather_if_different(ranks, [*corners], f"parts of {what}")
-    return {i for i, one in enumerate(zip(*every, strict=True)) if all(one) and len({*one}) > 1}
-
-
-def corner_of(shape: Sequence[int]) -> tuple[slice, ...]:
-    """Return the index of some values in a tensor's last row; empty if the tensor is small.
-
-    The first row of an embedding table often holds the zeros for padding.
-    """
-    is_large = math.prod(shape) > 64 * CORNER
-    return (*[slice(-1, None)] * (len(shape) - 1), slice(CORNER)) if is_large else ()
 
 
 ADVICE = "Give every rank the same settings and packages."

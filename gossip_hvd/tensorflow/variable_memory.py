@@ -21,7 +21,7 @@ import tensorflow as tf
 from tensorflow.python.eager import context
 
 from gossip_hvd.adapter.variables.overlap import buckets_of
-from gossip_hvd.buffer.layout import Field, Layout
+from gossip_hvd.buffer.layout import ALIGN, Field, Layout
 from gossip_hvd.buffer.memory import Bytes, PlainMemory, aligned_bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.errors import ConfigError
@@ -35,6 +35,9 @@ COMPLEX = {"complex64": "float32", "complex128": "float64"}
 
 PACKED = 1 << 17
 """Bytes from which a field is not packed with others, since that copies it once more."""
+
+SHARED = 1 << 14
+"""Bytes up to which a copy of an array costs less than to share its memory with a tensor."""
 
 
 def field_of(name: str, variable: Any) -> Field:
@@ -53,6 +56,14 @@ def field_of(name: str, variable: Any) -> Field:
             "Make it untrainable."
         )
     return Field(name, dtype, math.prod(shape), dtype_of(dtype).itemsize, shape=shape)
+
+
+def tensor_sharing(array: Array) -> Any:
+    """Return an array as a tensor, which shares a large array's memory where it can."""
+    is_plain = array.dtype.kind in "fiu" and array.dtype.isbuiltin == 1 and array.flags.writeable
+    if array.nbytes > SHARED and is_plain and array.ctypes.data % ALIGN == 0:
+        return tf.experimental.dlpack.from_dlpack(array.__dlpack__())
+    return tf.convert_to_tensor(array)
 
 
 def native(variable: Any) -> Any:

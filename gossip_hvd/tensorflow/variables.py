@@ -21,17 +21,13 @@ from gossip_hvd.adapter.replaced_weights import note_replaced
 from gossip_hvd.adapter.variables import comparison
 from gossip_hvd.adapter.variables.front import VariablesGossip, front_of
 from gossip_hvd.adapter.variables.training import backend_variable, trainings
+from gossip_hvd.buffer.memory import aligned_bytes
+from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import (
-    corner_of,
-    digest_of_array,
-    find_differing,
-    find_evidently_differing,
-    gather_values,
-)
+from gossip_hvd.job.agreement import digest_of_array, find_differing, gather_values
 from gossip_hvd.job.means import mean_over
-from gossip_hvd.job.transfers import report_transfer_once
+from gossip_hvd.job.pipelining import Finish, transfer_in_batches
 from gossip_hvd.tensorflow.buffers import buffers_among
 
 
@@ -91,7 +87,7 @@ def _broadcast_now(variables: Sequence[Any], root_rank: int, state: Sequence[Any
         differing = _find_differing(variables, "broadcast_variables")
         # One variable is sent in any case, so that a wrong root_rank is always an error.
         smallest = sorted(range(len(variables)), key=lambda i: np.prod(variables[i].shape))[:1]
-        _broadcast_with_progress([variables[i] for i in differing or smallest], root_rank)
+        _broadcast([variables[i] for i in differing or smallest], root_rank, "broadcast_variables")
     if differing:
         note_replaced(root_rank, partial(_digest_of, variables[differing[0]]))
     _renew_constants(variables)
@@ -103,42 +99,45 @@ def _broadcast_now(variables: Sequence[Any], root_rank: int, state: Sequence[Any
 
 def copy_from_rank(variables: Sequence[Any], root_rank: int, what: str) -> None:
     """Overwrite those variables that differ between the ranks; all must call, with the same."""
-    for i in _find_differing(variables, what):
-        _broadcast(variables[i], root_rank, what)
+    _broadcast([variables[i] for i in _find_differing(variables, what)], root_rank, what)
 
 
 def _find_differing(variables: Sequence[Any], what: str) -> list[int]:
     """Return the positions of the variables whose bits differ between ranks; all must call."""
-    world = session.current().world
-    known = find_evidently_differing(world, [*map(_digest_of_corner, variables)], what)
-    digests = ["" if i in known else _digest_of(one) for i, one in enumerate(variables)]
-    return sorted({*known, *find_differing(world, digests, what)})
-
-
-def _digest_of_corner(variable: Any) -> str:
-    corner = corner_of((values := np.asarray(_values(variable))).shape)
-    return digest_of_array(values[corner]) if corner else ""
+    return find_differing(session.current().world, [*map(_digest_of, variables)], what)
 
 
 def _digest_of(variable: Any) -> str:
     return digest_of_array(np.asarray(_values(variable)))
 
 
-def _broadcast_with_progress(variables: Sequence[Any], root_rank: int) -> None:
-    what = "copying the variables that differ between the machines"
+def _broadcast(variables: Sequence[Any], root_rank: int, what: str) -> None:
+    """Overwrite variables with those of one rank; all ranks must call."""
+    current = session.current()
+
+    def send(batch: Sequence[Any], number: int) -> Finish:
+        values = [np.asarray(_values(variable)) for variable in batch]
+        is_root = current.world.rank == root_rank
+        rooms = [] if is_root else [aligned_bytes(one.nbytes) for one in values]
+        inputs = rooms or [one.ravel().view(np.uint8) for one in values]
+        shapes, name = [one.shape for one in inputs], f"{what}.{number}"
+        handle = current.operations.submit("broadcast", name, inputs, shapes, rooms, root=root_rank)
+        received = [
+            room.view(one.dtype).reshape(one.shape)
+            for room, one in zip(rooms, values, strict=False)
+        ]
+        return lambda: (handle.wait(), [*map(_assign_sharing, batch, received)])
+
     sizes = [np.asarray(_values(variable)).nbytes for variable in variables]
-    total = sum(sizes)
-    done = 0
-    report_transfer_once(what, done, total)
-    for variable, size in zip(variables, sizes, strict=True):
-        _broadcast(variable, root_rank, "broadcast_variables")
-        done += size
-        report_transfer_once(what, done, total)
+    transfer_in_batches(
+        variables, sizes, send, "copying the variables that differ between the machines"
+    )
 
 
-def _broadcast(variable: Any, root_rank: int, what: str) -> None:
-    values = np.array(_values(variable), copy=True, order="C")
-    session.current().world.broadcast(values.reshape(-1).view(np.uint8), root_rank, what)
+def _assign_sharing(variable: Any, values: Array) -> None:
+    """Give a variable values that nobody else uses; TensorFlow would copy an array twice."""
+    if _is_of_tensorflow(variable):
+        values = import_module("gossip_hvd.tensorflow.variable_memory").tensor_sharing(values)
     variable.assign(values)
 
 
@@ -227,7 +226,7 @@ def _merge_buffers(variables: Sequence[Any], layers: Mapping[int, int], *, by_no
     copying = any(getattr(v, "trainable", True) for v in variables)
     for variable in differing:
         if copying:
-            current.collectives.from_rank_0(partial(_broadcast, variable, 0, call))
+            current.collectives.from_rank_0(partial(_broadcast, [variable], 0, call))
         else:
             _average(variable, by_node)
     floats = [_path(v) for v in differing if copying and "float" in dtype_name(v)]
@@ -393,10 +392,15 @@ def _path(variable: Any) -> str:
     return str(getattr(variable, "path", None) or getattr(variable, "name", ""))
 
 
+def _is_of_tensorflow(variable: Any) -> bool:
+    return callable(getattr(backend_variable(variable), "value", None))
+
+
 def _values(variable: Any) -> Any:
     """A variable's values on the host, whichever framework it belongs to; not to be written to."""
-    if callable(read := getattr(backend_variable(variable), "value", None)):  # TensorFlow's
-        tensor = read()  # ``numpy`` copies, but NumPy cannot take scalars of all dtypes by itself.
+    if _is_of_tensorflow(variable):
+        # ``numpy`` copies, but NumPy cannot take scalars of all dtypes by itself.
+        tensor = backend_variable(variable).value()
         return np.asarray(tensor) if tensor.shape.rank else tensor.numpy()
     numpy = getattr(variable, "numpy", None)
     return numpy() if numpy is not None else variable

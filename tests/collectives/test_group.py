@@ -130,6 +130,7 @@ def test_broadcast(me: Rank) -> None:
         for length in LENGTHS:
             for root in range(me.size):
                 found = values(me.rank, length, "uint8")
+                found.flags.writeable = me.rank != root
                 group.broadcast([found], root)
                 assert np.array_equal(found, values(root, length, "uint8"))
 

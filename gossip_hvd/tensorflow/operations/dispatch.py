@@ -22,7 +22,6 @@ import tensorflow as tf
 from horovod.common.exceptions import HorovodInternalError
 from tensorflow.python.eager import record
 
-from gossip_hvd.buffer.layout import ALIGN
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.named import Handle
@@ -34,7 +33,7 @@ from gossip_hvd.job import ranks, session
 from gossip_hvd.tensorflow.operations.folding import not_constant
 from gossip_hvd.tensorflow.operations.watching import watched
 from gossip_hvd.tensorflow.traced_lines import traced_line
-from gossip_hvd.tensorflow.variable_memory import native
+from gossip_hvd.tensorflow.variable_memory import native, tensor_sharing
 
 HOROVODS_DTYPES = (tf.int32, tf.int64, tf.float16, tf.float32, tf.float64)
 """The dtypes that Horovod takes in all its operations."""
@@ -98,7 +97,7 @@ def world_operation(
         return call(kind, arrays[:count], name, details)
 
     if tf.executing_eagerly():
-        return [_tensor_sharing(r) for r in body(*(np.asarray(t) for t in tensors))]
+        return [tensor_sharing(r) for r in body(*(np.asarray(t) for t in tensors))]
     with tf.device("/cpu:0"):
         inputs = [*tensors, *(after or ())]
         results = tf.numpy_function(body, inputs, list(dtypes), stateful=after is None)
@@ -117,14 +116,6 @@ def blocking_call() -> BlockingCall:
             return _submit(kind, [np.require(a, requirements="C") for a in arrays], name, details)
 
     return call
-
-
-def _tensor_sharing(array: Array) -> Any:
-    """Return a result as a tensor, which shares a large array's memory where it can."""
-    is_plain = array.dtype.kind in "fiu" and array.dtype.isbuiltin == 1 and array.flags.writeable
-    if array.size > FEW and is_plain and array.ctypes.data % ALIGN == 0:
-        return tf.experimental.dlpack.from_dlpack(array.__dlpack__())
-    return tf.convert_to_tensor(array)
 
 
 def _submit(

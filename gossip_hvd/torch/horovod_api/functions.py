@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import cloudpickle  # type: ignore[import-untyped]  # Horovod needs it too
 import numpy as np
@@ -178,8 +178,7 @@ class _NamedGatherer:
         """The data of all ranks, in the order of ranks."""
         content = torch.from_numpy(np.frombuffer(bytearray(data), np.uint8))
         length = torch.tensor([len(data)], dtype=torch.int64, device="cpu")
-        lengths = begin("allgather", [length], f"{what}.sz", global_process_set)
-        contents = begin("allgather", [content], f"{what}.t", global_process_set)
-        stops = np.cumsum(synchronize(lengths).numpy()).tolist()
-        joined = synchronize(contents).numpy()
+        how: dict[str, Any] = {"grouped": True, "prefer_own": True}
+        both = synchronize(begin("allgather", [length, content], what, global_process_set, **how))
+        stops, joined = np.cumsum(both[0].numpy()).tolist(), both[1].numpy()
         return [joined[a:b].tobytes() for a, b in zip([0, *stops], stops, strict=False)]

@@ -16,11 +16,11 @@ from ranks import ALONE, BOTH_SCOPES, UNEVEN, Job, on_ranks
 from repeats import soak_only
 
 import gossip_hvd.tensorflow as hvd
+from gossip_hvd.buffer import pieces
 from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.joining import TAIL
 from gossip_hvd.errors import ConfigError, OperationError
 from gossip_hvd.job import session
-from gossip_hvd.tensorflow import variables
 
 PAIRS = on(("tensorflow",), UNEVEN[:2])
 TWO_BY_TWO = on(("tensorflow",), BOTH_SCOPES)
@@ -206,18 +206,22 @@ def test_a_group_is_one_operation_of_horovods_until_a_rank_joins(me: Rank) -> No
             hvd.grouped_allgather(unlike)
 
 
-@on_ranks(on(("tensorflow",), [Job(2, "world")]))
-def test_a_broadcast_hashes_only_variables_whose_corners_are_equal(me: Rank) -> None:
+@on_ranks(TWO_BY_TWO)
+def test_variables_of_any_size_are_broadcast_in_batches(me: Rank) -> None:
     def state(rank):
         last = np.ones([300, 300], np.float32)
         last[-1, -1] = rank
-        return [np.full([300, 300], rank, np.float32), last]
+        many = [np.full([size], rank + size, np.int64) for size in (0, 1, 70_000, 5, 9_000, 3)]
+        return [last, *many, np.full([200, 200], rank > 1), np.float16(rank)]
 
     mine = [*map(tf.Variable, state(me.rank))]
-    with mock.patch.object(variables, "_digest_of", wraps=variables._digest_of) as hashing:
-        hvd.broadcast_variables(mine, 1)
-    assert [call.args[0] is mine[1] for call in hashing.call_args_list] == [True]
-    np.testing.assert_array_equal(mine, state(1))
+    read_before = [variable.read_value() for variable in mine]
+    with mock.patch.object(pieces, "PIECE", 1 << 16):
+        hvd.broadcast_variables(mine, 3)
+    for variable in mine[:3]:  # The memory that it has got is its own.
+        variable.assign_add(tf.zeros_like(variable))
+    for found, expected in zip(mine + read_before, state(3) + state(me.rank), strict=True):
+        np.testing.assert_array_equal(found, expected, strict=True)
 
 
 @on_ranks(on(("tensorflow",), [Job(2, "world")]))

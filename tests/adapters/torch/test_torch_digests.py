@@ -1,13 +1,14 @@
-"""The one hash of tensors: what it accepts, what it notices, and what it hashes once."""
+"""The hashes of tensors: what they accept, what they notice, and what they hash once."""
 
 import hashlib
 
 import pytest
 import torch
+import xxhash
 
 from gossip_hvd.buffer import pieces
 from gossip_hvd.torch.core.operations import digests
-from gossip_hvd.torch.core.operations.digests import digest_of
+from gossip_hvd.torch.core.operations.digests import digest_of, digest_to_store
 
 
 @pytest.fixture(autouse=True)
@@ -17,13 +18,14 @@ def small_pieces(monkeypatch):
 
 
 @pytest.mark.parametrize("shape", [(), (0, 3), (70_001,), (301, 257), (2, 3, 20_001)])
-def test_the_hash_is_that_of_the_values_in_order_whatever_the_strides(shape):
-    tensor = torch.randn(shape).half()
-    expected = hashlib.sha256(tensor.numpy().tobytes()).hexdigest()[:32]
-    backwards = [*range(len(shape))][::-1]
-    assert digest_of(tensor) == expected
-    assert digest_of(tensor.permute(backwards).contiguous().permute(backwards)) == expected
-    assert digest_of(torch.cat([tensor.new_ones(1), tensor.flatten()])[1:]) == expected
+@pytest.mark.parametrize("dtype", [torch.float16, torch.int16])
+def test_a_hash_is_that_of_the_values_in_order_whatever_the_strides(shape, dtype):
+    tensor = (100 * torch.randn(shape)).to(dtype)
+    data, backwards = tensor.numpy().tobytes(), [*range(len(shape))][::-1]
+    transposed = tensor.permute(backwards).contiguous().permute(backwards)
+    for one in (tensor, transposed, torch.cat([tensor.new_ones(1), tensor.flatten()])[1:]):
+        assert digest_of(one) == xxhash.xxh3_128_hexdigest(data)
+        assert digest_to_store(one) == hashlib.sha256(data).hexdigest()[:32]  # as in old files
 
 
 class Wrapped(torch.Tensor):
@@ -72,9 +74,9 @@ def test_a_tensor_on_meta_has_a_hash():
 
 def test_a_frozen_weight_is_hashed_once(monkeypatch):
     layer = torch.nn.Linear(300, 300, bias=False).requires_grad_(False)
-    first = digest_of(layer.weight)
-    monkeypatch.setattr(digests, "_hash", lambda _: pytest.fail("hashed again"))
-    assert digest_of(layer.state_dict()["weight"]) == first
+    first = digest_to_store(layer.weight)
+    monkeypatch.setattr(digests, "_hash", lambda *_: pytest.fail("hashed again"))
+    assert digest_to_store(layer.state_dict()["weight"]) == first
 
 
 @pytest.mark.parametrize(
@@ -89,7 +91,7 @@ def test_a_frozen_weight_is_hashed_once(monkeypatch):
 )
 def test_a_write_that_pytorch_does_not_count_is_noticed(write):
     weight = torch.nn.Parameter(torch.randn(300, 300), requires_grad=False)
-    before = digest_of(weight)
+    before = digest_to_store(weight)
     write(weight.data)
     assert weight._version == 0
-    assert before != digest_of(weight) == digest_of(weight.clone())
+    assert before != digest_to_store(weight) == digest_to_store(weight.clone())

@@ -25,7 +25,6 @@ from gossip_hvd.torch.core.checks import masks
 from gossip_hvd.torch.core.model import resuming
 from gossip_hvd.torch.core.model.broadcasting import broadcast_differing
 from gossip_hvd.torch.core.model.buffers import broadcast_model
-from gossip_hvd.torch.core.operations import digests
 from gossip_hvd.torch.core.step import parameters
 
 PIECE = 1 << 16
@@ -85,24 +84,19 @@ def test_a_broadcast_allocates_only_pieces(me: Rank) -> None:
 
 @pytest.mark.extended
 @on_ranks([Job(2)])
-def test_a_merge_allocates_only_pieces_and_hashes_a_frozen_base_once(me: Rank) -> None:
+def test_a_merge_allocates_only_pieces(me: Rank) -> None:
     model = large_model(me.rank)
     optimizer = hvd.DistributedOptimizer(torch.optim.SGD([model.weight, model.bias], lr=0.1))
-    digests._remembered.clear()  # An earlier test may have had the same base at this address.
-    hashed = []
-    for _ in range(2):
-        model(torch.ones(1, 2)).sum().backward()
-        optimizer.step()
-        with in_pieces(), mock.patch.object(digests, "_hash", wraps=digests._hash) as hashing:
-            hvd.average_parameters(model, buffers="auto")
-        hashed += [call.args[0].data_ptr() for call in hashing.call_args_list]
-    assert hashed.count(model.base.data_ptr()) == 1
+    model(torch.ones(1, 2)).sum().backward()
+    optimizer.step()
+    with in_pieces():
+        hvd.average_parameters(model, buffers="auto")
     assert torch.equal(model.teacher, large_model(0.5).teacher)
     assert not model.table.any()
 
 
 @on_ranks([Job(2)])
-def test_a_broadcast_hashes_only_tensors_whose_corners_are_equal(me: Rank) -> None:
+def test_a_broadcast_sends_the_tensors_that_differ_in_any_value(me: Rank) -> None:
     def state(rank):
         random = torch.Generator().manual_seed(rank)
         last = torch.ones(300, 300)
@@ -115,10 +109,8 @@ def test_a_broadcast_hashes_only_tensors_whose_corners_are_equal(me: Rank) -> No
         }
 
     mine = state(me.rank)
-    with mock.patch.object(digests, "digest_of", wraps=digests.digest_of) as hashing:
-        differing = broadcast_differing(mine, 1)
+    differing = broadcast_differing(mine, 1)
     names = {tensor.data_ptr(): name for name, tensor in mine.items()}
-    assert [names[call.args[0].data_ptr()] for call in hashing.call_args_list] == ["equal", "last"]
     assert [names[tensor.data_ptr()] for tensor in differing] == ["last", "random"]
     assert all(torch.equal(mine[name], tensor) for name, tensor in state(1).items())
 

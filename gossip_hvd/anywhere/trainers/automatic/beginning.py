@@ -33,7 +33,7 @@ from gossip_hvd.anywhere.trainers.automatic.own_folder import require_own_folder
 from gossip_hvd.anywhere.trainers.automatic.training import Training, ended, is_first_local_rank
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
-from gossip_hvd.torch.core.operations.digests import digest_of
+from gossip_hvd.torch.core.operations.digests import digest_to_store
 
 WAYS_ON = (
     "To begin anew, give run the option --fresh, or choose another output folder. To go on from "
@@ -192,7 +192,7 @@ def _hashes_of(model: torch.nn.Module) -> dict[str, str]:
     for name, tensor in model.named_parameters():
         has_values = not (tensor.is_meta or torch.nn.parameter.is_lazy(tensor))
         if has_values and tensor.is_floating_point():
-            hashes[f"{name} ({tensor.dtype})"] = digest_of(tensor)[:12]
+            hashes[f"{name} ({tensor.dtype})"] = digest_to_store(tensor)[:12]
     return hashes
 
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from gossip_hvd.torch.core.operations.digests import digest_of
+from gossip_hvd.torch.core.operations.digests import digest_to_store
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor
 from gossip_hvd.torch.core.operations.pieces import bytes_of, is_wrapper
 
@@ -80,7 +80,7 @@ def with_fingerprints(state: Mapping[str, Any]) -> Mapping[str, Any]:
     replaced = {name: fingerprint_of(state, name) for name in weights}
     for name, value in state.items():
         if name not in weights and isinstance(value, torch.Tensor) and is_quantized(value):
-            replaced[name] = {FINGERPRINT: digest_of(value), "scale": 1.0}
+            replaced[name] = {FINGERPRINT: digest_to_store(value), "scale": 1.0}
     if not replaced:
         return state
     left_out = {key for keys in weights.values() for key in keys}

@@ -1,29 +1,31 @@
 """``digest_of``: the hash by which ranks compare tensors without sending them.
 
-A tensor passes through the host in pieces. One that has not changed, such as a frozen base model,
-is hashed once. PyTorch's count of in-place writes misses those through ``.data``, so a checksum
-that is computed on the tensor's own device must be unchanged too.
+A tensor passes through the host in pieces. One on a GPU that has not changed, such as a frozen base
+model, is hashed once. PyTorch's count of in-place writes misses those through ``.data``, so a
+checksum that is computed on the tensor's own device must be unchanged too.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import torch
 
-from gossip_hvd.job.agreement import (
-    Gatherer,
-    corner_of,
-    digest,
-    find_evidently_differing,
-    gather_if_different,
-)
+from gossip_hvd.job.agreement import Gatherer, digest, gather_if_different, quick_digest
 from gossip_hvd.torch.core.operations import dtensors
-from gossip_hvd.torch.core.operations.pieces import bytes_of, is_wrapper, pieces, size_of
+from gossip_hvd.torch.core.operations.pieces import (
+    bytes_of,
+    host_bytes,
+    is_wrapper,
+    pieces,
+    size_of,
+)
+
+Hasher = Callable[[Iterable[bytes | memoryview]], str]
 
 REMEMBERED_FROM = 1 << 16
-"""The bytes from which a checksum costs less than a hash."""
+"""The bytes from which a checksum costs less than a copy to the host, or than SHA-256."""
 
 MOST_REMEMBERED = 1 << 16
 
@@ -52,23 +54,23 @@ def digest_of(tensor: torch.Tensor) -> str:
     It accepts every dtype and layout, and quantized tensors. Of a sharded tensor it hashes this
     rank's shard. A tensor on the device ``meta`` has no values, so all such have one hash.
     """
-    hashes = [_dense_digest(part) for part in dense_parts(tensor)]
-    return hashes[0] if len(hashes) == 1 else digest(one.encode() for one in hashes)
+    return _digest(tensor, quick_digest)
+
+
+def digest_to_store(tensor: torch.Tensor) -> str:
+    """Return the hash of a tensor that files hold; it takes longer than ``digest_of``."""
+    return _digest(tensor, digest)
 
 
 def compare_tensors(ranks: Gatherer, tensors: Sequence[torch.Tensor], what: str) -> Comparison:
     """Find out which of these tensors have other bits on some rank; all ranks must call."""
-    known = find_evidently_differing(ranks, [*map(_digest_of_corner, tensors)], what)
-    mine = [
-        None if tensor.is_meta else "" if i in known else digest_of(tensor)
-        for i, tensor in enumerate(tensors)
-    ]
+    mine = [None if tensor.is_meta else digest_of(tensor) for tensor in tensors]
     every = gather_if_different(ranks, mine, f"hashes of {what}") or [mine]
     found = Comparison([], [])
     for i, hashes in enumerate(zip(*every, strict=True)):
         if None in hashes:
             found.offloaded.append(i)
-        elif i in known or len(set(hashes)) > 1:
+        elif len(set(hashes)) > 1:
             found.differing.append(i)
     return found
 
@@ -93,31 +95,29 @@ def dense_parts(tensor: torch.Tensor) -> list[torch.Tensor]:
     return [tensor]
 
 
-def _digest_of_corner(tensor: torch.Tensor) -> str:
-    """Return a hash of a few values of a large, ordinary tensor; nothing for any other."""
-    is_dense = tensor.layout == torch.strided and not (tensor.is_quantized or tensor.is_meta)
-    corner = corner_of(tensor.shape) if is_dense and not is_wrapper(tensor) else ()
-    return digest([_on_host(bytes_of(tensor.detach()[corner]))]) if corner else ""
+def _digest(tensor: torch.Tensor, hasher: Hasher) -> str:
+    hashes = [_dense_digest(part, hasher) for part in dense_parts(tensor)]
+    return hashes[0] if len(hashes) == 1 else hasher(one.encode() for one in hashes)
 
 
-def _dense_digest(tensor: torch.Tensor) -> str:
-    if size_of(tensor) < REMEMBERED_FROM:
-        return _hash(tensor)
-    place = (tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride())
+def _dense_digest(tensor: torch.Tensor, hasher: Hasher) -> str:
+    if size_of(tensor) < REMEMBERED_FROM or (tensor.is_cpu and hasher is quick_digest):
+        return _hash(tensor, hasher)
+    place = (hasher, tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride())
     writes = 0 if tensor.is_inference() else tensor._version
-    state = (writes, digest(_checksums(tensor)))
+    state = (writes, quick_digest(_checksums(tensor)))
     known_state, known_hash = _remembered.get(place, (None, ""))
     if known_state == state:
         return known_hash
     if len(_remembered) >= MOST_REMEMBERED:
         _remembered.clear()
-    found = _hash(tensor)
+    found = _hash(tensor, hasher)
     _remembered[place] = (state, found)
     return found
 
 
-def _hash(tensor: torch.Tensor) -> str:
-    return digest(_on_host(bytes_of(piece)) for piece in pieces(tensor) if piece.numel())
+def _hash(tensor: torch.Tensor, hasher: Hasher) -> str:
+    return hasher(host_bytes(piece).data for piece in pieces(tensor))
 
 
 def _checksums(tensor: torch.Tensor) -> Iterator[memoryview]:
@@ -130,8 +130,4 @@ def _checksums(tensor: torch.Tensor) -> Iterator[memoryview]:
         if stop > start:
             words = data[start:stop].view(torch.int32).view(-1, ROW)
             found += [words.sum(dim, dtype=torch.int32).view(torch.uint8) for dim in (0, 1)]
-        yield _on_host(torch.cat(found))
-
-
-def _on_host(data: torch.Tensor) -> memoryview:
-    return data.cpu().numpy().data
+        yield host_bytes(torch.cat(found)).data

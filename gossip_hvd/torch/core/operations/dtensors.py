@@ -21,6 +21,7 @@ from gossip_hvd.job import session
 from gossip_hvd.job.agreement import digest, gather_values, require_agreement
 
 MODULE = "torch.distributed.tensor"
+PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 OPTIMIZER_LAST = (
     "Make the optimizer after the model has been sharded, and after model.reshard() if a forward "
@@ -50,6 +51,8 @@ SHARDING = "DTensor sharding"
 
 def is_dtensor(value: object) -> TypeGuard[Any]:
     """Whether it is a DTensor; imports nothing, so it works with every PyTorch."""
+    if type(value) in PLAIN:  # ``isinstance`` takes ten times as long for a class of tensors.
+        return False
     kind = getattr(sys.modules.get(MODULE), "DTensor", None)
     return kind is not None and isinstance(value, kind)
 

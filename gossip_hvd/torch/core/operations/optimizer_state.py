@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
@@ -11,9 +12,10 @@ import torch
 from gossip_hvd.checkpoint.state_tree import flatten, unflatten
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.job.pipelining import Finish
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.operations.handles import begin, synchronize
-from gossip_hvd.torch.core.operations.pieces import batches_to_transfer, pieces
+from gossip_hvd.torch.core.operations.pieces import pieces, transfer_pieces
 from gossip_hvd.torch.core.operations.process_sets import has_own_operations
 from gossip_hvd.torch.core.operations.shards import broadcast_shards
 from gossip_hvd.torch.core.operations.tensors import SUPPORTED
@@ -100,18 +102,19 @@ def broadcast_bytes(data: bytes, root_rank: int, name: str, process_set: Any) ->
 def broadcast_tensors(
     tensors: list[torch.Tensor], root_rank: int, name: str, process_set: Any
 ) -> None:
-    """Overwrite many dense tensors with those of the root, a batch of pieces at a time."""
+    """Overwrite many dense tensors with those of the root, in batches of pieces."""
     how: dict[str, Any] = {"inplace": True, "root": root_rank, "prefer_own": True}
-    for batch in batches_to_transfer(tensors, f"copying the tensors of rank {root_rank}"):
+
+    def send(batch: Sequence[torch.Tensor], number: int) -> Finish:
         # Horovod knows no FP8.
         batch = [one if one.dtype in SUPPORTED else one.view(torch.uint8) for one in batch]
+        label = f"{name}.{number}"
         if has_own_operations(process_set):
-            synchronize(begin("broadcast", batch, name, process_set, grouped=True, **how))
-            continue
-        # Horovod has no grouped broadcast: start all, then wait.
-        handles = [
-            begin("broadcast", [piece], f"{name}.{i}", process_set, **how)
+            return begin("broadcast", batch, label, process_set, grouped=True, **how).synchronize
+        handles = [  # Horovod has no grouped broadcast.
+            begin("broadcast", [piece], f"{label}.{i}", process_set, **how)
             for i, piece in enumerate(batch)
         ]
-        for handle in handles:
-            synchronize(handle)
+        return lambda: [*map(synchronize, handles)]
+
+    transfer_pieces(tensors, send, f"copying the tensors of rank {root_rank}")

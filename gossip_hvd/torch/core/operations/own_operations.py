@@ -60,21 +60,24 @@ class Call:
             splits = self.details.get("splits")
             received = results[1].to(splits.device) if torch.is_tensor(splits) else results[1]
             return restored(results[0], self.tensors[0]), received
-        convert = _write_back if self.inplace else restored
-        if self.grouped:
-            return tuple(map(convert, results, self.tensors))
-        return convert(results[0], self.tensors[0])
+        if self.inplace:
+            _write_back(results, self.tensors)
+        found = self.tensors if self.inplace else [*map(restored, results, self.tensors)]
+        return tuple(found) if self.grouped else found[0]
 
 
-def _write_back(result: torch.Tensor, tensor: torch.Tensor) -> torch.Tensor:
-    if result.data_ptr() != tensor.data_ptr() or result.dtype != tensor.dtype:
+def _write_back(results: Sequence[torch.Tensor], tensors: Sequence[torch.Tensor]) -> None:
+    written = []
+    for result, tensor in zip(results, tensors, strict=True):
+        if result is tensor or (
+            result.data_ptr() == tensor.data_ptr() and result.dtype == tensor.dtype
+        ):
+            written.append(tensor)
+            continue
         with torch.no_grad():
             overwrite(tensor, restored(result, tensor).view_as(tensor))
-    else:
-        # Its memory was written directly. Tell autograd: a backward pass that needs the old values
-        # must fail.
-        compat.increment_versions([tensor])
-    return tensor
+    # Their memory was written directly. A backward pass that needs the old values must fail.
+    compat.increment_versions(written)
 
 
 class OwnOperation(Pending):
@@ -97,15 +100,16 @@ class OwnOperation(Pending):
         self._call: Call | None = call
         self._shapes = [source.shape for source in sources]
         self._targets: list[torch.Tensor] = []
+        inputs = [*map(array_of, sources)]
         if call.kind in ("allreduce", "broadcast"):
             self._targets = sources if call.inplace else [*map(torch.empty_like, sources)]
         with failing_as(RefusedError):
             self.handle = session.current().operations.submit(
                 call.kind,
                 None if call.name is None else f"torch.{call.name}",
-                [*map(array_of, sources)],
+                inputs,
                 self._shapes,
-                [*map(array_of, self._targets)],
+                inputs if call.inplace else [*map(array_of, self._targets)],
                 members=number_of(call.process_set),
                 **details,
             )

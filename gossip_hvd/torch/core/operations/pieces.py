@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Sequence
 
+import numpy as np
 import torch
 
 from gossip_hvd.buffer import pieces as cutting
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.job.transfers import report_transfer_once
-from gossip_hvd.torch.core.operations.tensors import overwrite
+from gossip_hvd.job.pipelining import Finish, transfer_in_batches
+from gossip_hvd.torch.core.operations.tensors import are_plain, overwrite
 
 
 def is_wrapper(tensor: torch.Tensor) -> bool:
@@ -22,15 +23,17 @@ def size_of(tensor: torch.Tensor) -> int:
     return tensor.numel() * tensor.element_size()
 
 
-def pieces(tensor: torch.Tensor, itemsize: int = 0) -> Iterator[torch.Tensor]:
-    """Yield views of a dense tensor that are small enough to be copied, in the order of its values.
+def pieces(tensor: torch.Tensor, itemsize: int = 0) -> list[torch.Tensor]:
+    """Return views of a dense tensor that are small enough to copy, in the order of its values.
 
     Args:
         tensor: on any device.
         itemsize: the bytes that the work needs for one element, if more than the element has.
     """
-    for index in cutting.pieces_of(tensor.shape, max(itemsize, tensor.element_size())):
-        yield tensor[index] if index else tensor
+    itemsize = max(itemsize, tensor.element_size())
+    if tensor.numel() * itemsize <= cutting.PIECE:
+        return [tensor] if tensor.numel() else []
+    return [tensor[index] for index in cutting.pieces_of(tensor.shape, itemsize)]
 
 
 def bytes_of(piece: torch.Tensor) -> torch.Tensor:
@@ -41,37 +44,27 @@ def bytes_of(piece: torch.Tensor) -> torch.Tensor:
     return piece.as_strided((piece.numel(),), (1,)).view(torch.uint8)
 
 
+def host_bytes(piece: torch.Tensor) -> Bytes:
+    """Return ``bytes_of`` a tensor as an array, which shares its memory if that is possible."""
+    if are_plain([piece], on_gpus=False, most=cutting.PIECE):  # NumPy's views are quicker.
+        return piece.numpy().ravel().view(np.uint8)
+    return bytes_of(piece).cpu().numpy()
+
+
 def write_bytes(piece: torch.Tensor, data: torch.Tensor) -> None:
     """Overwrite a dense tensor with bits that ``bytes_of`` has returned."""
     aligned = data.clone() if data.storage_offset() % piece.element_size() else data
     overwrite(piece, aligned.view(piece.dtype).view(piece.shape))
 
 
-def batches_to_transfer(tensors: Iterable[torch.Tensor], what: str) -> Iterator[list[torch.Tensor]]:
-    """Yield the pieces of dense tensors, small ones together, and show how many bytes are done.
-
-    Args:
-        tensors: they have the same shapes and dtypes on all ranks, and so the same batches.
-        what: names the transfer in the terminal.
-    """
-    every = [piece for tensor in tensors for piece in pieces(tensor.detach()) if piece.numel()]
-    total = sum(map(size_of, every))
-    done = 0
-    batch: list[torch.Tensor] = []
-    batch_size = 0
-    report_transfer_once(what, done, total)
-    for piece in every:
-        if batch and batch_size + size_of(piece) > cutting.PIECE:
-            yield batch
-            done += batch_size
-            report_transfer_once(what, done, total)
-            batch = []
-            batch_size = 0
-        batch.append(piece)
-        batch_size += size_of(piece)
-    if batch:
-        yield batch
-        report_transfer_once(what, total, total)
+def transfer_pieces(
+    tensors: Iterable[torch.Tensor],
+    begin: Callable[[Sequence[torch.Tensor], int], Finish],
+    what: str,
+) -> None:
+    """Call ``transfer_in_batches`` with the pieces of dense tensors."""
+    every = [piece for tensor in tensors for piece in pieces(tensor.detach())]
+    transfer_in_batches(every, [*map(size_of, every)], begin, what)
 
 
 @torch.no_grad()
@@ -85,8 +78,11 @@ def broadcast_in_pieces(
         broadcast: overwrites bytes in the host's memory with those of that rank.
         what: names the transfer in the terminal.
     """
-    for batch in batches_to_transfer(tensors, what):
+
+    def send(batch: Sequence[torch.Tensor], _: int) -> Finish:
         data = torch.cat([bytes_of(piece).cpu() for piece in batch])
         broadcast(data.numpy())
-        for piece, part in zip(batch, torch.split(data, [*map(size_of, batch)]), strict=True):
-            write_bytes(piece, part)
+        parts = torch.split(data, [*map(size_of, batch)])
+        return lambda: [*map(write_bytes, batch, parts)]
+
+    transfer_pieces(tensors, send, what)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable
 from typing import Any
 
@@ -43,6 +44,8 @@ def staged(tensor: torch.Tensor) -> torch.Tensor:
     Raises:
         ValueError: for a dtype or layout that cannot be sent.
     """
+    if are_plain([tensor], on_gpus=False, most=sys.maxsize):
+        return tensor
     return _real(tensor).cpu().resolve_neg().contiguous()
 
 
@@ -117,7 +120,7 @@ def array_of(tensor: torch.Tensor) -> Array:
     """The memory of a staged tensor as a 1-D array; nothing is copied."""
     if tensor.dtype == torch.bfloat16:
         return tensor.view(torch.int16).numpy().reshape(-1).view(BFLOAT16)
-    return tensor.numpy().reshape(-1)
+    return tensor.numpy().ravel()
 
 
 def tensor_of(array: Array, shape: Any) -> torch.Tensor:

@@ -1,0 +1,50 @@
+"""Transfers many arrays in batches, so that memory is limited and the link does not wait."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import TypeVar
+
+from gossip_hvd.buffer import pieces
+from gossip_hvd.job.transfers import report_transfer_once
+
+T = TypeVar("T")
+
+Finish = Callable[[], object]
+"""Waits for a batch, and delivers its values."""
+
+
+def transfer_in_batches(
+    items: Sequence[T], sizes: Sequence[int], begin: Callable[[Sequence[T], int], Finish], what: str
+) -> None:
+    """Begin each batch before the one before it is finished, and show how many bytes are done.
+
+    Args:
+        items: arrays, tensors or variables.
+        sizes: their bytes; they are the same on all ranks, and so are the batches.
+        begin: starts a batch; the number tells apart the two that are under way.
+        what: names the transfer in the terminal.
+    """
+    total, begun = sum(sizes), 0
+    finish: Finish = tuple
+    report_transfer_once(what, 0, total)
+    for number, batch in enumerate(_batches(sizes)):
+        finish_earlier, finish = finish, begin(items[batch], number % 2)
+        finish_earlier()
+        if number:
+            report_transfer_once(what, begun, total)
+        begun += sum(sizes[batch])
+    finish()
+    report_transfer_once(what, total, total)
+
+
+def _batches(sizes: Sequence[int]) -> Iterator[slice]:
+    """Yield runs of up to ``pieces.PIECE`` bytes; a larger item is a batch of its own."""
+    start, free = 0, pieces.PIECE
+    for i, size in enumerate(sizes):
+        if size > free and i > start:
+            yield slice(start, i)
+            start, free = i, pieces.PIECE
+        free -= size
+    if sizes:
+        yield slice(start, None)

@@ -1,0 +1,30 @@
+"""A transfer in batches: their limit, their overlap, and the progress that it reports."""
+
+import pytest
+
+from gossip_hvd.buffer import pieces
+from gossip_hvd.job import pipelining
+
+
+@pytest.mark.parametrize(
+    ("sizes", "expected"),
+    [
+        ([], [0, 0]),
+        ([4, 6], [0, "begin ab 0", "end ab", 10]),
+        (
+            [4, 6, 25, 1, 2],
+            [0, "begin ab 0", "begin c 1", "end ab", 10, "begin de 0", "end c", 35, "end de", 38],
+        ),
+    ],
+)
+def test_two_batches_are_under_way_and_only_finished_ones_count(monkeypatch, sizes, expected):
+    events = []
+
+    def begin(batch, number):
+        events.append(f"begin {batch} {number}")
+        return lambda: events.append(f"end {batch}")
+
+    monkeypatch.setattr(pieces, "PIECE", 10)
+    monkeypatch.setattr(pipelining, "report_transfer_once", lambda _, done, __: events.append(done))
+    pipelining.transfer_in_batches("abcde"[: len(sizes)], sizes, begin, "copying")
+    assert events == expected
