@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from gossip_hvd.collectives.inline import answered
-from gossip_hvd.collectives.joining import JoinedRanks, Notice, StepReport
+from gossip_hvd.collectives.joining import ClearCache, JoinedRanks, Notice, Report, StepReport
 from gossip_hvd.collectives.request import Request, Response, agreed
 from gossip_hvd.failures.deadlock import OWN_DECISION
 
@@ -75,7 +75,7 @@ class Coordinator:
         """Whether no operation waits for ranks."""
         return not self._waiting
 
-    def announce(self, rank: int, requests: Sequence[Request | StepReport], now: float) -> None:
+    def announce(self, rank: int, requests: Sequence[Request | Report], now: float) -> None:
         """Add the requests and reports of ``rank``.
 
         Args:
@@ -87,6 +87,10 @@ class Coordinator:
             if isinstance(request, StepReport):
                 self._joining.add(rank, request)
                 self._lead()
+            elif isinstance(request, ClearCache):
+                # Once a rank has joined, no gather that needs it can have entered the cache.
+                for other in () if self._joining.order or self._gone else self.sets[0]:
+                    self.outgoing[other].append(request)
             elif request.kind == "join":
                 self._join(rank)
             elif request.kind == "shutdown":

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 
 from gossip_hvd import json_values
 from gossip_hvd.collectives.inline import is_small, nbytes
-from gossip_hvd.collectives.joining import Follow, Joined, Notice, StepReport
+from gossip_hvd.collectives.joining import ClearCache, Follow, Joined, Notice, Report, StepReport
 from gossip_hvd.collectives.request import KINDS, OPS, REDUCTIONS, Request, Response
 from gossip_hvd.errors import ProtocolError
 
@@ -41,7 +41,7 @@ APART = ("name", "order", "values")
 T = TypeVar("T")
 
 
-def encode(items: Sequence[Request | StepReport | Response | Notice]) -> bytes:
+def encode(items: Sequence[Request | Report | Response | Notice]) -> bytes:
     """One message with all these items."""
     heads, bodies, texts = [COUNT.pack(len(items))], [], []
     for one in items:
@@ -53,7 +53,7 @@ def encode(items: Sequence[Request | StepReport | Response | Notice]) -> bytes:
     return b"".join([*heads, *bodies, _text(tuple(texts))])
 
 
-def decode_requests(sender: int, data: bytes) -> list[Request | StepReport]:
+def decode_requests(sender: int, data: bytes) -> list[Request | Report]:
     """The requests and reports in a message to rank 0.
 
     Args:
@@ -63,7 +63,7 @@ def decode_requests(sender: int, data: bytes) -> list[Request | StepReport]:
     Raises:
         ProtocolError: for anything that ``encode`` cannot have made; names the sender.
     """
-    found: list[Request | StepReport] = []
+    found: list[Request | Report] = []
     for (one, size), _, name, values in _items(sender, data, _requests):
         if isinstance(one, Request):
             # In a broadcast only the root has values.
@@ -88,7 +88,7 @@ def decode_responses(sender: int, data: bytes) -> list[Response | Notice]:
 
 
 def _parts(
-    one: Request | StepReport | Response | Notice,
+    one: Request | Report | Response | Notice,
 ) -> tuple[int, str, bytes, tuple[Any, ...]]:
     """Order, name and values of an item, and the rest, which is often the same."""
     if isinstance(one, Request):
@@ -146,12 +146,13 @@ def _wrong_size(request: Request, values: bytes, size: int) -> str:
 
 
 @lru_cache(maxsize=256)
-def _requests(text: bytes) -> tuple[tuple[Request | StepReport, int], ...]:
+def _requests(text: bytes) -> tuple[tuple[Request | Report, int], ...]:
     """The items of a message to rank 0 without names and values, and the size of their values."""
-    found: list[tuple[Request | StepReport, int]] = []
+    found: list[tuple[Request | Report, int]] = []
     for item in map(json_values.items, json_values.items(json_values.parsed(text))):
-        if item[:1] == ["StepReport"]:
-            found.append((StepReport(**_fields(StepReport, item[1:])), 0))
+        if item[:1] in (["StepReport"], ["ClearCache"]):
+            report = StepReport if item[0] == "StepReport" else ClearCache
+            found.append((report(**_fields(report, item[1:])), 0))
         else:
             request = _request(item)
             if request.kind == "alltoall" and len(request.shapes) != 1:
@@ -171,7 +172,7 @@ def _responses(text: bytes) -> tuple[tuple[Response | Notice, int], ...]:
             response = Response(**_fields(Response, item[1:]))
             found.append((response, 0 if response.error else _size(response.request)))
         else:
-            kind = Joined if item[:1] == ["Joined"] else Follow
+            kind = next((one for one in (Joined, ClearCache) if item[:1] == [one.__name__]), Follow)
             found.append((kind(**_fields(kind, item[1:])), 0))
     return tuple(found)
 

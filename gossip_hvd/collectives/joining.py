@@ -56,7 +56,16 @@ class Follow(NamedTuple):
     optimizer: str
 
 
-Notice = Joined | Follow
+class ClearCache(NamedTuple):
+    """Goes from a rank that is about to join to all ranks; see ``job.horovod_cache``."""
+
+    framework: str
+
+
+Report = StepReport | ClearCache
+"""What a rank tells rank 0, apart from requests for operations."""
+
+Notice = Joined | Follow | ClearCache
 """What rank 0 tells a rank, apart from responses to operations."""
 
 

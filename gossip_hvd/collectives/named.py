@@ -35,11 +35,13 @@ class NamedOperations(ABC):
         rank: this one, as the program counts.
         sets: world ranks of every process set, by number.
         on_submit: is called for every operation until the next step of an optimizer.
+        on_clear_cache: is called on all ranks after ``ask_to_clear_cache``; it must not wait.
     """
 
     def __init__(self, rank: int, sets: dict[int, tuple[int, ...]], steps: StepCounter) -> None:
         self.rank, self.sets, self._steps = rank, sets, steps
         self.on_submit: Callable[[], None] | None = None
+        self.on_clear_cache: Callable[[str], None] = lambda framework: None
 
     def submit(
         self,
@@ -161,6 +163,9 @@ class NamedOperations(ABC):
     def count_horovod_request(self) -> Place | None:
         """Count a request for an operation over all ranks that Horovod carries out."""
         return None
+
+    def ask_to_clear_cache(self, framework: str) -> None:  # noqa: B027
+        """Tell all ranks to empty the cache of this framework's Horovod, if that spans them."""
 
     def renumber(self) -> None:  # noqa: B027
         """Count from the start again, if some ranks can have made fewer calls."""

@@ -42,7 +42,7 @@ from gossip_hvd.collectives.coordinator import SHUT_DOWN, Coordinator
 from gossip_hvd.collectives.encoding import decode_requests, decode_responses, encode
 from gossip_hvd.collectives.executor import Asked, Executor
 from gossip_hvd.collectives.inline import is_small, packed
-from gossip_hvd.collectives.joining import Joined, Notice, StepCounter, StepReport
+from gossip_hvd.collectives.joining import ClearCache, Joined, Notice, Report, StepCounter
 from gossip_hvd.collectives.named import Handle, NamedOperations, Place, Requests
 from gossip_hvd.collectives.request import NAME_IN_USE, Request, Response
 from gossip_hvd.errors import OperationError
@@ -150,9 +150,12 @@ class Operations(NamedOperations):
         refuse_in_child()
         return self._horovods.count() if self._watch.activity.operations else None
 
-    def _report(self, reports: Sequence[StepReport]) -> None:
+    def _report(self, reports: Sequence[Report]) -> None:
         self._channel.new.extend(reports)
         self._work.set()
+
+    def ask_to_clear_cache(self, framework: str) -> None:  # noqa: D102 - inherits its text
+        self._report([ClearCache(framework)])
 
     def _begin_to_join(self) -> Handle:
         self._channel.new.append(self._steps.report())
@@ -280,6 +283,8 @@ class Operations(NamedOperations):
                 responses.append(one)
             elif isinstance(one, Joined):
                 self._channel.new.append(self._steps.confirm(one))
+            elif isinstance(one, ClearCache):
+                self.on_clear_cache(one.framework)
             else:
                 self._steps.to_follow.put(one.optimizer)
         return responses
@@ -329,7 +334,7 @@ class Channel:
     """
 
     def __init__(self, world: World, watch: Watch) -> None:
-        self.new: deque[Request | StepReport] = deque()
+        self.new: deque[Request | Report] = deque()
         self.coordinator: Coordinator | None = None
         self._watch, self._looked = watch, -1.0
         self._post: Post = world.post()

@@ -18,6 +18,7 @@ from gossip_hvd.failures.watch import Watch
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.batching import measure_batch_bytes
 from gossip_hvd.job.collectives import Collectives
+from gossip_hvd.job.horovod_cache import HorovodCache
 from gossip_hvd.job.recovery import Recovery
 from gossip_hvd.job.replica_state import ReplicaState
 from gossip_hvd.job.reports import Reports
@@ -119,6 +120,7 @@ class Session:
         services: the state that features keep for this job, by its class; see ``service``.
         run_pending: runs the due rounds of all models; a rank calls it before it waits for all.
         batch_bytes: see ``job/batching.py``; measured when the first model is made.
+        horovod_cache: empties Horovod's cache of responses before a ``join``.
     """
 
     world: World
@@ -156,6 +158,9 @@ class Session:
     services: dict[type, Any] = field(default_factory=dict)
     run_pending: Callable[[], None] = field(default=lambda: None)
     batch_bytes: int = 0
+
+    def __post_init__(self) -> None:
+        self.horovod_cache = HorovodCache(self.operations, self.frameworks)
 
     def service(self, kind: type[T], make: Callable[[], T] | None = None) -> T:
         """Return this job's only object of a class; the first call makes it, by ``make`` if given.

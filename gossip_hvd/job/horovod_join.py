@@ -35,6 +35,8 @@ def require_no_unfinished_join() -> None:
 class HorovodJoin:
     """The ``join`` of a Horovod that spans all ranks; in scope ``"node"`` it does nothing.
 
+    Make it just before this library's ``join``.
+
     Args:
         current: the running session.
         join: calls it, and returns when all ranks have joined.
@@ -44,6 +46,8 @@ class HorovodJoin:
         self._session, self._join = current, join
         self._thread: threading.Thread | None = None
         self._error: Exception | None = None
+        if current.scope == "world":
+            current.horovod_cache.ask_to_clear()
 
     def begin(self) -> None:
         """Join, without waiting.
@@ -57,6 +61,7 @@ class HorovodJoin:
 
     def _run(self) -> None:
         try:
+            self._session.horovod_cache.wait()
             self._join()
             _unfinished.discard(self)
         except Exception as error:  # The job may have ended, and then nobody waits.

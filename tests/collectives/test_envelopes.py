@@ -23,7 +23,7 @@ from gossip_hvd.collectives.encoding import (
     encode,
 )
 from gossip_hvd.collectives.inline import is_small, nbytes, packed
-from gossip_hvd.collectives.joining import Follow, Joined, StepReport
+from gossip_hvd.collectives.joining import ClearCache, Follow, Joined, StepReport
 from gossip_hvd.collectives.request import KINDS, OPS, Request, Response
 from gossip_hvd.errors import ProtocolError
 
@@ -67,8 +67,10 @@ def requests(draw: st.DrawFn) -> Request:
 
 
 keys = st.lists(names, max_size=3).map(tuple)
-reports = st.builds(StepReport, numbers, keys, numbers, numbers)
-notices = st.builds(Joined, numbers, numbers) | st.builds(Follow, names)
+reports = st.builds(StepReport, numbers, keys, numbers, numbers) | st.builds(ClearCache, names)
+notices = (
+    st.builds(Joined, numbers, numbers) | st.builds(Follow, names) | st.builds(ClearCache, names)
+)
 
 
 @given(st.lists(requests() | reports, max_size=4))

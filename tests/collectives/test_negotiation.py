@@ -17,7 +17,14 @@ from gossip_hvd.collectives.encoding import (
 )
 from gossip_hvd.collectives.executor import Executor
 from gossip_hvd.collectives.inline import deliver, is_small, nbytes, packed
-from gossip_hvd.collectives.joining import CONFIRMED, Follow, Joined, StepCounter, StepReport
+from gossip_hvd.collectives.joining import (
+    CONFIRMED,
+    ClearCache,
+    Follow,
+    Joined,
+    StepCounter,
+    StepReport,
+)
 from gossip_hvd.collectives.request import OPS, Request, Response
 from gossip_hvd.failures.deadlock import OWN_DECISION
 
@@ -186,6 +193,15 @@ def test_a_rank_that_has_joined_follows_every_step_of_the_others() -> None:
     coordinator.announce(2, [steps[2].report(), JOIN], 0)
     for rank in range(3):
         assert coordinator.outgoing[rank][-1].joined == (0, 1, 2)
+
+
+def test_all_ranks_clear_horovods_cache_before_any_join_is_confirmed() -> None:
+    coordinator, asked = Coordinator(3, limit=10), ClearCache("torch")
+    for rank in (1, 0, 2):
+        coordinator.announce(rank, [asked, StepCounter().report(), JOIN], 0)
+    for rank in range(3):
+        notices = coordinator.outgoing[rank]
+        assert [one for one in notices if isinstance(one, ClearCache)] == [asked] == notices[:1]
 
 
 def test_a_report_of_an_earlier_join_does_not_confirm_a_later_one() -> None:

@@ -20,6 +20,7 @@ import tensorflow as tf
 
 from gossip_hvd.collectives import counting
 from gossip_hvd.job import session
+from gossip_hvd.job.horovod_cache import GATHERS
 from gossip_hvd.tensorflow.operations.dispatch import (
     FEW,
     HOROVODS_DTYPES,
@@ -29,7 +30,7 @@ from gossip_hvd.tensorflow.operations.dispatch import (
     dtypes_of,
     has_gpu_operations,
     horovod_answers,
-    integers,
+    is_subset,
     traced_name,
     unless_refused,
 )
@@ -38,15 +39,8 @@ ByHorovod = Callable[[Sequence[Any]], list[Any]]
 ByLibrary = Callable[..., list[Any]]
 """Also takes the argument ``after`` of ``world_operation``."""
 
-CACHED = ("allgather", "alltoall")
-"""The operations, apart from all-reduces, that Horovod repeats without asking its coordinator."""
-
 ATTRIBUTE = "_gossip_hvd_roll_call"
 """Of a graph that has a ``RollCall``."""
-
-
-class LastDimensions(dict[str, int]):
-    """By the kind of an operation, the number of dimensions that Horovod was last given."""
 
 
 def horovod_first(
@@ -58,13 +52,17 @@ def horovod_first(
     by_library: ByLibrary,
 ) -> list[Any]:
     """Return the results of an operation, which is no all-reduce; both ways give the same ones."""
+    if not tensors:
+        return []
+    current, is_eager = session.current(), tf.executing_eagerly()
+    if is_eager and kind in GATHERS and not is_subset(process_set):
+        current.horovod_cache.with_gathers.add("tensorflow")
     if horovod_answers(process_set, tensors):
         return by_horovod(tensors)
-    current, dtypes = session.current(), {*dtypes_of(tensors)}
+    dtypes = {*dtypes_of(tensors)}
     if current.scope == "node" or has_gpu_operations() or not dtypes <= {*HOROVODS_DTYPES}:
         return by_library(tensors)
     # Horovod's groups have one dtype, and in a graph it would choose their names itself.
-    is_eager = tf.executing_eagerly()
     is_unfit = len(dtypes) > 1 if is_eager else len(tensors) > 1 and kind == "reducescatter"
     lacks_rows = kind != "broadcast" and any(tensor.shape.rank == 0 for tensor in tensors)
     if is_unfit or lacks_rows or current.world.size == 1:
@@ -73,17 +71,28 @@ def horovod_first(
     try:
         if not is_eager:
             return _in_graph(name or traced_name(f"{kind}.ranks"), tensors, by_horovod, by_library)
-        if len(tensors) > 1:
-            return (by_horovod if _group_matches(kind, name, tensors) else by_library)(tensors)
-        if kind in CACHED:
-            return _gather_now(kind, tensors[0], by_horovod, by_library)
-        size = prod(tensors[0].shape)  # It is equal on all ranks.
-        if size > counting.MOST or (kind == "broadcast" and size <= FEW):
-            return by_library(tensors)
-        ways = partial(by_horovod, tensors), partial(by_library, tensors)
-        return unless_refused(kind, tensors, *ways)
+        return _now(kind, name, tensors, by_horovod, by_library)
     finally:
         checks_sizes.reset(token)
+
+
+def _now(
+    kind: str,
+    name: str | None,
+    tensors: Sequence[Any],
+    by_horovod: ByHorovod,
+    by_library: ByLibrary,
+) -> list[Any]:
+    """Carry out an operation outside a graph."""
+    if len(tensors) > 1:
+        return (by_horovod if _group_matches(kind, name, tensors) else by_library)(tensors)
+    shape, world, given = tensors[0].shape.as_list(), session.current().world, tensors
+    if kind not in GATHERS:  # The size is equal on all ranks.
+        if prod(shape) > counting.MOST or (kind == "broadcast" and prod(shape) <= FEW):
+            return by_library(tensors)
+    elif prod(shape) * world.size > counting.MOST:  # The others learn of it by a refusal.
+        given = [tf.zeros([shape[0], world.rank + 2, 0])]
+    return unless_refused(kind, tensors, partial(by_horovod, given), partial(by_library, tensors))
 
 
 def _count_ranks(call: BlockingCall, name: str | None, largest: int, key: int = 0) -> bool:
@@ -100,32 +109,6 @@ def _group_matches(kind: str, name: str | None, tensors: Sequence[Any]) -> bool:
     common = [shape[1:] for shape in shapes] if kind == "allgather" else shapes
     key = zlib.crc32(f"{kind} {tensors[0].dtype.name} {common}".encode())
     return _count_ranks(blocking_call(), name, sum(map(prod, shapes)), key)
-
-
-def _gather_now(kind: str, tensor: Any, by_horovod: ByHorovod, by_library: ByLibrary) -> list[Any]:
-    """Gather or exchange rows outside a graph, where all operations of a kind have one name.
-
-    Horovod would find that name in its cache, and wait for the rows of a rank that has joined. So
-    each tensor gets further dimensions of length 1, until it has another number than the last one.
-    No rank knows the others' sizes; one with too large a tensor provokes a refusal.
-    """
-    current, shape = session.current(), tensor.shape.as_list()
-    last, world = current.service(LastDimensions), current.world
-    padding = [1, 1] if last.get(kind) == len(shape) + 1 else [1]
-    last[kind] = len(shape) + len(padding)
-
-    def attempt() -> list[Any]:
-        if prod(shape) * world.size > counting.MOST:
-            return by_horovod([tf.zeros([shape[0], world.rank + 2, 0])])
-        padded = tf.raw_ops.Reshape(tensor=tensor, shape=integers((*shape, *padding), tf.int64))
-        rows, *others = by_horovod([padded])
-        return [tf.raw_ops.Squeeze(input=rows, axis=[*range(-len(padding), 0)]), *others]
-
-    def repeat() -> list[Any]:
-        del last[kind]  # A rank that has been in ``join`` has counted differently.
-        return by_library([tensor])
-
-    return unless_refused(kind, [tensor], attempt, repeat)
 
 
 @dataclass

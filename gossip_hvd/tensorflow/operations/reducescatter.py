@@ -110,6 +110,8 @@ def grouped_reducescatter(
         [1, 1]
     """
     tensors = [tensor_of(tensor) for tensor in tensors]
+    if not tensors:
+        return []
     packed, contexts = zip(*(compression.compress(tensor) for tensor in tensors), strict=True)
     factors = {"prescale_factor": prescale_factor, "postscale_factor": postscale_factor}
 

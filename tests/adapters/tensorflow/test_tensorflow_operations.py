@@ -232,6 +232,11 @@ def test_scalar_variables_of_other_dtypes_are_broadcast(me: Rank) -> None:
 
 
 @on_ranks(on(("tensorflow",), [Job(2, "world")]))
+def test_an_empty_group_has_no_results(me: Rank) -> None:
+    assert hvd.grouped_allgather([]) == hvd.grouped_reducescatter([]) == []
+
+
+@on_ranks(on(("tensorflow",), [Job(2, "world")]))
 def test_a_reducescatter_takes_the_maximum(me: Rank) -> None:
     mine = tf.fill([2], float(me.rank))
     for scatter in both_ways(lambda x: hvd.grouped_reducescatter([x, -x], op=hvd.Max)):

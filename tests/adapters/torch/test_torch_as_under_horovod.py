@@ -62,3 +62,39 @@ def test_a_rank_in_join_gives_no_rows_also_to_a_name_that_horovod_knows(me: Rank
             assert hvd.broadcast(mine, last, name="root") == last + 1
             assert hvd.allreduce(mine, name="low", op=hvd.Min) == min(present) + 1
         assert hvd.join() == last
+
+
+GATHERING = """
+import torch
+import gossip_hvd.torch as hvd
+
+hvd.init()
+torch.manual_seed(0)
+table = torch.nn.Embedding(5, 2, sparse=True)
+sgd = hvd.DistributedOptimizer(torch.optim.SGD(table.parameters(), 1.0), table.named_parameters())
+before, mine = table.weight.detach().clone(), torch.full((2, 3), hvd.rank() + 1.0)
+for step in range(STEPS + 2 * hvd.rank()):
+    sgd.zero_grad()
+    table(torch.tensor([hvd.rank()])).sum().backward()
+    sgd.step()
+    found = hvd.grouped_allgather([mine, mine[0]], name="pair")
+    assert [len(one) for one in found] == ([4, 6] if step < STEPS else [2, 3])
+print("gathered", flush=True)
+if JOINS:
+    hvd.join()
+    moved = (before - table.weight)[:, 0]
+    assert torch.allclose(moved, torch.tensor([STEPS, STEPS + 2, 0, 0, 0]) / 2), moved
+"""
+
+
+@pytest.mark.parametrize("capacity", ["", "0", "8", "3000"])
+def test_cached_gathers_and_sparse_gradients_go_on_beside_a_join(capacity):
+    environ = {"HOROVOD_CACHE_CAPACITY": capacity} if capacity else {}
+    outcome = launch(f"STEPS, JOINS = 3, True{GATHERING}", 2, environ=environ)
+    assert (outcome.code, outcome.out.count("gathered")) == (0, 2), outcome.text
+
+
+def test_named_gathers_evict_nothing_from_horovods_cache():
+    program = f"STEPS, JOINS = 60, False{GATHERING}".replace(" + 2 * hvd.rank()", "")
+    outcome = launch(program, 2, environ={"HOROVOD_CACHE_CAPACITY": "50"})
+    assert (outcome.code, "evicted" in outcome.text) == (0, False), outcome.text

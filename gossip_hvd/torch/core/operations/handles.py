@@ -16,9 +16,10 @@ import torch
 from gossip_hvd.collectives import counting
 from gossip_hvd.job import session
 from gossip_hvd.job.context import Session
+from gossip_hvd.job.horovod_cache import GATHERS
 from gossip_hvd.torch.core.operations.backend import Pending as Pending
 from gossip_hvd.torch.core.operations.backend import has_gpu_operations, watched
-from gossip_hvd.torch.core.operations.horovod_operations import GATHERS, HorovodOperation
+from gossip_hvd.torch.core.operations.horovod_operations import HorovodOperation
 from gossip_hvd.torch.core.operations.own_operations import Call, OwnOperation
 from gossip_hvd.torch.core.operations.process_sets import has_own_operations, horovod_set
 from gossip_hvd.torch.core.operations.tensors import are_plain

@@ -20,10 +20,11 @@ from horovod.torch import mpi_ops
 
 from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.named import Place
-from gossip_hvd.collectives.request import HOROVOD_REFUSAL, NAME_IN_USE
+from gossip_hvd.collectives.request import HOROVOD_REFUSAL
 from gossip_hvd.failures.waits import Facts, while_waiting
 from gossip_hvd.job import session
 from gossip_hvd.job.context import Session
+from gossip_hvd.job.horovod_cache import GATHERS
 from gossip_hvd.torch.core.operations.backend import (
     Pending,
     countable,
@@ -32,11 +33,7 @@ from gossip_hvd.torch.core.operations.backend import (
 )
 from gossip_hvd.torch.core.operations.own_operations import Call, OwnOperation
 from gossip_hvd.torch.core.operations.process_sets import has_own_operations, timed_if_world
-from gossip_hvd.torch.core.operations.refused import RefusedError
 from gossip_hvd.torch.core.operations.tensors import staged_for_horovod
-
-GATHERS = ("allgather", "alltoall")
-"""The operations whose tensors may have another size on each rank."""
 
 LONG_SPIN = 1.0
 """Seconds for which a script's own call waits without sleep, as it does under Horovod."""
@@ -45,9 +42,6 @@ BRIEF_POLLS = 30
 """Tests before a wait is announced. Of many operations, each ends just after the one before it."""
 
 _under_way: set[HorovodOperation] = set()
-
-_renamed: dict[str | None, HorovodOperation] = {}
-"""Gathers under way, by the caller's name. Horovod sees another, so it finds no duplicate."""
 
 
 class HorovodOperation(Pending):
@@ -67,27 +61,20 @@ class HorovodOperation(Pending):
 
     def __init__(self, current: Session, call: Call, members: Any, is_plain: bool) -> None:
         name, operations = call.name, current.operations
-        is_global = members is horovod.global_process_set
-        is_renamed = is_global and name is not None and call.kind in GATHERS
-        if is_renamed and name in _renamed and not _renamed[name].poll():
-            raise RefusedError(NAME_IN_USE.format(kind=call.kind, name=name))
-        if is_global:
+        if members is horovod.global_process_set:
             self._place = operations.count_horovod_request()
+            if name is not None and call.kind in GATHERS:
+                current.horovod_cache.with_gathers.add("torch")
         if name is None:
             # Horovod's own numbers differ between ranks once one rank has made more calls.
             name = call.name = operations.next_name(call.kind, -1 - members.process_set_id)
-        elif is_renamed:
-            # Horovod would find the name in its cache, and gather from a rank that has joined.
-            name = operations.next_name(name, -1)
-        self._call, self._is_plain, self._is_renamed = call, is_plain, is_renamed
+        self._call, self._is_plain = call, is_plain
         if torch.is_inference_mode_enabled():  # Horovod's thread could not resize such an output.
             with torch.inference_mode(False):
                 self._handle: int | None = _start(call, name, members, is_plain)
         else:
             self._handle = _start(call, name, members, is_plain)
         _under_way.add(self)
-        if is_renamed:
-            _renamed[call.name] = self
 
     def poll(self) -> bool:
         """See ``Pending``."""
@@ -134,8 +121,6 @@ class HorovodOperation(Pending):
         """Take the result of the complete operation, or repeat it if Horovod has refused it."""
         handle, self._handle = self._handle, None
         _under_way.discard(self)
-        if self._is_renamed:
-            _renamed.pop(self._call.name, None)
         if self._place is not None:
             self._place.complete()
         try:
