@@ -7,14 +7,14 @@ the sender's rank, before any memory is taken for what it claims.
     8 bytes      n, the number of items; all numbers are little endian
     24 n bytes   of each item: order, length of its name, length of its values
     then         of each item: its name and its values, without gaps
-    the rest     JSON: a list of the n items, each a list that begins with its kind
+    the rest     n lines of JSON, each a list that begins with its item's kind
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache
+from functools import cache, lru_cache
 from struct import Struct
 from typing import Any, NamedTuple, TypeVar, get_args, get_type_hints
 
@@ -35,6 +35,9 @@ LARGEST = 1 << 48
 
 COUNT, HEAD = Struct("<q"), Struct("<3q")
 
+KEPT = 1024
+"""How many texts are kept."""
+
 APART = ("name", "order", "values")
 """Fields that are not part of the text."""
 
@@ -49,8 +52,8 @@ def encode(items: Sequence[Request | Report | Response | Notice]) -> bytes:
         label = name.encode("utf-8", "surrogatepass")
         heads.append(HEAD.pack(order, len(label), len(values)))
         bodies += [label, values]
-        texts.append(text)
-    return b"".join([*heads, *bodies, _text(tuple(texts))])
+        texts.append(_text(text))
+    return b"".join([*heads, *bodies, b"\n".join(texts)])
 
 
 def decode_requests(sender: int, data: bytes) -> list[Request | Report]:
@@ -64,7 +67,7 @@ def decode_requests(sender: int, data: bytes) -> list[Request | Report]:
         ProtocolError: for anything that ``encode`` cannot have made; names the sender.
     """
     found: list[Request | Report] = []
-    for (one, size), _, name, values in _items(sender, data, _requests):
+    for (one, size), _, name, values in _items(sender, data, _read_request):
         if isinstance(one, Request):
             # In a broadcast only the root has values.
             if len(values) != size and (values or one.kind != "broadcast" or one.root == sender):
@@ -77,7 +80,7 @@ def decode_requests(sender: int, data: bytes) -> list[Request | Report]:
 def decode_responses(sender: int, data: bytes) -> list[Response | Notice]:
     """The responses and notices in a message from rank 0; see ``decode_requests``."""
     found: list[Response | Notice] = []
-    for (one, size), order, name, values in _items(sender, data, _responses):
+    for (one, size), order, name, values in _items(sender, data, _read_response):
         if isinstance(one, Response):
             request = one.request
             if len(values) != size:
@@ -100,13 +103,13 @@ def _parts(
     return 0, "", b"", (type(one).__name__, *one)
 
 
-@lru_cache(maxsize=512)
-def _text(items: tuple[Any, ...]) -> bytes:
-    return json.dumps(items, separators=(",", ":")).encode()
+@lru_cache(maxsize=KEPT)
+def _text(item: tuple[Any, ...]) -> bytes:
+    return json.dumps(item, separators=(",", ":")).encode()
 
 
 def _items(
-    sender: int, data: bytes, read: Callable[[bytes], tuple[T, ...]]
+    sender: int, data: bytes, read: Callable[[bytes], T]
 ) -> Iterator[tuple[T, int, str, bytes]]:
     """Every item as ``read`` gives it, its order, its name and its values."""
     try:
@@ -125,10 +128,10 @@ def _items(
             names.append(data[at:middle].decode("utf-8", "surrogatepass"))
             values.append(data[middle:end])
             at = end
-        known = read(data[at:])
-        if len(known) != count:
-            raise ValueError(f"{len(known)} items, and the head says {count}")
-        return zip(known, orders, names, values, strict=True)
+        lines = data[at:].splitlines()
+        if len(lines) != count:
+            raise ValueError(f"{len(lines)} items, and the head says {count}")
+        return zip([*map(read, lines)], orders, names, values, strict=True)
     except ValueError as error:
         raise _refused(sender, data, str(error)) from None
 
@@ -145,36 +148,30 @@ def _wrong_size(request: Request, values: bytes, size: int) -> str:
     return f"{request.kind} with {len(values)} bytes in place of {size}"
 
 
-@lru_cache(maxsize=256)
-def _requests(text: bytes) -> tuple[tuple[Request | Report, int], ...]:
-    """The items of a message to rank 0 without names and values, and the size of their values."""
-    found: list[tuple[Request | Report, int]] = []
-    for item in map(json_values.items, json_values.items(json_values.parsed(text))):
-        if item[:1] in (["StepReport"], ["ClearCache"]):
-            report = StepReport if item[0] == "StepReport" else ClearCache
-            found.append((report(**_fields(report, item[1:])), 0))
-        else:
-            request = _request(item)
-            if request.kind == "alltoall" and len(request.shapes) != 1:
-                raise ValueError(f"alltoall of {len(request.shapes)} tensors")
-            if request.kind in REDUCTIONS:
-                json_values.one_of(request.op, OPS)
-            found.append((request, _size(request)))
-    return tuple(found)
+@lru_cache(maxsize=KEPT)
+def _read_request(line: bytes) -> tuple[Request | Report, int]:
+    """An item of a message to rank 0 without its name and values, and the size of its values."""
+    item = json_values.items(json_values.parsed(line))
+    if item[:1] in (["StepReport"], ["ClearCache"]):
+        report = StepReport if item[0] == "StepReport" else ClearCache
+        return report(**_fields(report, item[1:])), 0
+    request = _request(item)
+    if request.kind == "alltoall" and len(request.shapes) != 1:
+        raise ValueError(f"alltoall of {len(request.shapes)} tensors")
+    if request.kind in REDUCTIONS:
+        json_values.one_of(request.op, OPS)
+    return request, _size(request)
 
 
-@lru_cache(maxsize=256)
-def _responses(text: bytes) -> tuple[tuple[Response | Notice, int], ...]:
+@lru_cache(maxsize=KEPT)
+def _read_response(line: bytes) -> tuple[Response | Notice, int]:
     """The same for a message from rank 0."""
-    found: list[tuple[Response | Notice, int]] = []
-    for item in map(json_values.items, json_values.items(json_values.parsed(text))):
-        if item[:1] == ["Response"]:
-            response = Response(**_fields(Response, item[1:]))
-            found.append((response, 0 if response.error else _size(response.request)))
-        else:
-            kind = next((one for one in (Joined, ClearCache) if item[:1] == [one.__name__]), Follow)
-            found.append((kind(**_fields(kind, item[1:])), 0))
-    return tuple(found)
+    item = json_values.items(json_values.parsed(line))
+    if item[:1] == ["Response"]:
+        response = Response(**_fields(Response, item[1:]))
+        return response, 0 if response.error else _size(response.request)
+    kind = next((one for one in (Joined, ClearCache) if item[:1] == [one.__name__]), Follow)
+    return kind(**_fields(kind, item[1:])), 0
 
 
 def _size(request: Request) -> int:
@@ -199,9 +196,14 @@ def _request(fields: Any) -> Request:
 
 def _fields(kind: type[NamedTuple], values: Sequence[Any]) -> dict[str, Any]:
     """Fields of a named tuple from a text, checked by their types."""
-    types = {name: type_ for name, type_ in get_type_hints(kind).items() if name not in APART}
+    types = _types_of(kind)
     values = json_values.items(values, len(types))
     return {n: _typed(t, v) for (n, t), v in zip(types.items(), values, strict=True)}
+
+
+@cache
+def _types_of(kind: type) -> dict[str, Any]:
+    return {name: type_ for name, type_ in get_type_hints(kind).items() if name not in APART}
 
 
 def _typed(kind: Any, value: Any) -> Any:

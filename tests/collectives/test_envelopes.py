@@ -129,10 +129,10 @@ def with_an_arbitrary_field(draw: st.DrawFn) -> bytes:
     message = encode(
         [draw(requests())._replace(name="x") if draw(st.booleans()) else draw(reports)]
     )
-    head = message[: message.index(b"[[")]
-    (fields,) = json.loads(message[len(head) :])
+    head = message[: message.index(b'["')]
+    fields = json.loads(message[len(head) :])
     fields[draw(st.integers(0, len(fields) - 1))] = draw(anything)
-    return head + json.dumps([fields]).encode()
+    return head + json.dumps(fields).encode()
 
 
 @st.composite
@@ -147,8 +147,8 @@ messages = (
     | with_an_arbitrary_field()
     | with_an_arbitrary_head()
     | anything.map(lambda v: struct.pack("<q", 0) + json.dumps(v).encode())
-    | anything.map(lambda v: struct.pack("<4q", 1, 0, 0, 0) + json.dumps([v]).encode())
-    | st.just(struct.pack("<q", 0) + b"[" * 100_000)
+    | anything.map(lambda v: struct.pack("<4q", 1, 0, 0, 0) + json.dumps(v).encode())
+    | st.just(struct.pack("<4q", 1, 0, 0, 0) + b"[" * 100_000)
 )
 
 
@@ -240,7 +240,7 @@ def test_an_impossible_request_is_refused_with_its_reason(one: Request, why: str
 
 def test_a_joined_message_has_two_numbers() -> None:
     for numbers in ((), (1,), (1, 2, 3)):
-        text = json.dumps([["Joined", *numbers]]).encode()
+        text = json.dumps(["Joined", *numbers]).encode()
         with pytest.raises(ProtocolError, match="in place of a list of 2"):
             decode_responses(0, struct.pack("<4q", 1, 0, 0, 0) + text)
 

@@ -6,6 +6,7 @@ It matches the calls of the ranks by name; see ``gossip_hvd.collectives.operatio
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -124,7 +125,8 @@ class OwnOperation(Pending):
         if call is None:
             return None
         error = RefusedError if call.kind == "alltoall" else HorovodInternalError
-        with failing_as(error), timed_if_world(call.process_set):
+        timed = nullcontext() if self.handle.done else timed_if_world(call.process_set)
+        with failing_as(error), timed:
             arrays = self.handle.wait()
         if self._targets:
             return call.deliver(self._targets)
