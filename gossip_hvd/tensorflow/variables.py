@@ -84,10 +84,7 @@ def _broadcast_now(variables: Sequence[Any], root_rank: int, state: Sequence[Any
         return [one for training in trainings([adapter]) for one in training.among(variables)]
 
     with broadcasting(world, "finish exchanges", root_rank, sent), current.collectives.steady():
-        differing = _find_differing(variables, "broadcast_variables")
-        # One variable is sent in any case, so that a wrong root_rank is always an error.
-        smallest = sorted(range(len(variables)), key=lambda i: np.prod(variables[i].shape))[:1]
-        _broadcast([variables[i] for i in differing or smallest], root_rank, "broadcast_variables")
+        differing = copy_from_rank(variables, root_rank, "broadcast_variables")
     if differing:
         note_replaced(root_rank, partial(_digest_of, variables[differing[0]]))
     _renew_constants(variables)
@@ -97,41 +94,42 @@ def _broadcast_now(variables: Sequence[Any], root_rank: int, state: Sequence[Any
     wait_for_receivers(world, "broadcast_variables")
 
 
-def copy_from_rank(variables: Sequence[Any], root_rank: int, what: str) -> None:
-    """Overwrite those variables that differ between the ranks; all must call, with the same."""
-    _broadcast([variables[i] for i in _find_differing(variables, what)], root_rank, what)
+def copy_from_rank(variables: Sequence[Any], root_rank: int, what: str) -> list[int]:
+    """Overwrite those variables that differ between the ranks; all must call, with the same.
 
+    Returns:
+        Their positions.
+    """
+    current, digests, kinds = session.current(), [], []
+    for variable in variables:
+        values = np.asarray(_values(variable))
+        digests.append(digest_of_array(values))
+        kinds.append((values.dtype, values.shape, values.nbytes))
+    differing = find_differing(current.world, digests, what)
 
-def _find_differing(variables: Sequence[Any], what: str) -> list[int]:
-    """Return the positions of the variables whose bits differ between ranks; all must call."""
-    return find_differing(session.current().world, [*map(_digest_of, variables)], what)
+    def send(batch: Sequence[int], number: int) -> Finish:
+        is_root = current.world.rank == root_rank
+        rooms = [] if is_root else [aligned_bytes(kinds[i][2]) for i in batch]
+        data = rooms or [np.ravel(_values(variables[i])).view(np.uint8) for i in batch]
+        shapes, name = [one.shape for one in data], f"{what}.{number}"
+        handle = current.operations.submit("broadcast", name, data, shapes, rooms, root=root_rank)
+
+        def assign_received() -> None:
+            handle.wait()
+            for i, room in zip(batch, rooms, strict=False):
+                _assign_sharing(variables[i], room.view(kinds[i][0]).reshape(kinds[i][1]))
+
+        return assign_received
+
+    # One variable is sent in any case, so that a wrong root_rank is always an error.
+    sent = differing or sorted(range(len(variables)), key=lambda i: kinds[i][2])[:1]
+    shown = "copying the variables that differ between the machines"
+    transfer_in_batches(sent, [kinds[i][2] for i in sent], send, shown)
+    return differing
 
 
 def _digest_of(variable: Any) -> str:
     return digest_of_array(np.asarray(_values(variable)))
-
-
-def _broadcast(variables: Sequence[Any], root_rank: int, what: str) -> None:
-    """Overwrite variables with those of one rank; all ranks must call."""
-    current = session.current()
-
-    def send(batch: Sequence[Any], number: int) -> Finish:
-        values = [np.asarray(_values(variable)) for variable in batch]
-        is_root = current.world.rank == root_rank
-        rooms = [] if is_root else [aligned_bytes(one.nbytes) for one in values]
-        inputs = rooms or [one.ravel().view(np.uint8) for one in values]
-        shapes, name = [one.shape for one in inputs], f"{what}.{number}"
-        handle = current.operations.submit("broadcast", name, inputs, shapes, rooms, root=root_rank)
-        received = [
-            room.view(one.dtype).reshape(one.shape)
-            for room, one in zip(rooms, values, strict=False)
-        ]
-        return lambda: (handle.wait(), [*map(_assign_sharing, batch, received)])
-
-    sizes = [np.asarray(_values(variable)).nbytes for variable in variables]
-    transfer_in_batches(
-        variables, sizes, send, "copying the variables that differ between the machines"
-    )
 
 
 def _assign_sharing(variable: Any, values: Array) -> None:
@@ -226,7 +224,7 @@ def _merge_buffers(variables: Sequence[Any], layers: Mapping[int, int], *, by_no
     copying = any(getattr(v, "trainable", True) for v in variables)
     for variable in differing:
         if copying:
-            current.collectives.from_rank_0(partial(_broadcast, [variable], 0, call))
+            current.collectives.from_rank_0(partial(copy_from_rank, [variable], 0, call))
         else:
             _average(variable, by_node)
     floats = [_path(v) for v in differing if copying and "float" in dtype_name(v)]
