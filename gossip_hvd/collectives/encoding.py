@@ -36,7 +36,7 @@ LARGEST = 1 << 48
 COUNT, HEAD = Struct("<q"), Struct("<3q")
 
 KEPT = 1024
-"""How many texts are kept."""
+"""The lines of JSON that a rank remembers, so that it need not write or check them again."""
 
 APART = ("name", "order", "values")
 """Fields that are not part of the text."""

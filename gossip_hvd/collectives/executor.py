@@ -195,7 +195,7 @@ class Executor:
         inputs, outputs = _taken(request, asked)
         is_root = group.rank == root
         group.broadcast([one.view(np.uint8) for one in (inputs if is_root else outputs)], root)
-        for source, target in zip(inputs, outputs, strict=False):
+        for source, target in zip(inputs, outputs, strict=False):  # The root may have none.
             if is_root and source is not target:
                 np.copyto(target, source)
         return outputs

@@ -76,7 +76,7 @@ def reduced(request: Request, terms: Collection[bytes], size: int) -> list[Array
 
 
 def deliver(response: Response, outputs: Sequence[Array]) -> None:
-    """Write the result of a response into the outputs of the request."""
+    """Write the result of a response into the outputs; the root of a broadcast may have none."""
     start = 0
     for target, length in zip(outputs, nbytes(response.request), strict=False):
         target[...] = np.frombuffer(response.values, target.dtype, target.size, start)

@@ -2,17 +2,18 @@
 
 Horovod refuses a gather while a rank has joined, and this library then repeats it. But a gather
 that Horovod finds in its cache is not checked, and would wait for the rows of that rank. Horovod
-has no call that empties the cache. So all ranks reduce as many new tensors as it holds, which
+has no call that empties the cache. So all ranks reduce as many tensors as it holds, which
 evicts all other entries; a refused gather does not enter it again.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import threading
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from importlib import import_module
-from itertools import count
 from typing import Any
 
 from gossip_hvd.collectives.named import NamedOperations
@@ -20,6 +21,9 @@ from gossip_hvd.failures.threads import start_thread
 
 GATHERS = ("allgather", "alltoall")
 """The operations, apart from all-reduces, that Horovod keeps in its cache."""
+
+HAS_ENDED = re.compile("has been shut down|has not been initialized")
+"""Matches Horovod's errors after the job has ended."""
 
 
 class HorovodCache:
@@ -36,8 +40,8 @@ class HorovodCache:
     def __init__(self, operations: NamedOperations, frameworks: Mapping[str, Any]) -> None:
         self._operations, self._frameworks = operations, frameworks
         self.with_gathers: set[str] = set()
-        self._numbers, self._threads = count(), list[threading.Thread]()
-        self._error: Exception | None = None
+        self._reductions: dict[str, Callable[[], object]] = {}
+        self._latest: threading.Thread | None = None
         operations.on_clear_cache = self._begin
 
     def ask_to_clear(self) -> None:
@@ -47,22 +51,34 @@ class HorovodCache:
 
     def wait(self) -> None:
         """Return when it is empty; all requests have come once this rank's join is confirmed."""
-        while self._threads:
-            self._threads.pop().join()
-        if self._error is not None:
-            raise self._error
+        if self._latest is not None:
+            self._latest.join()
 
     def _begin(self, framework: str) -> None:
         self.with_gathers.discard(framework)
-        name = f"gossip_hvd_clear_cache_{next(self._numbers)}"
-        self._threads.append(start_thread("clear-cache", self._clear, framework, name))
+        self._latest = start_thread("clear-cache", self._clear, framework, self._latest)
 
-    def _clear(self, framework: str, name: str) -> None:
-        horovod = self._frameworks[framework]
-        capacity = int(os.environ.get("HOROVOD_CACHE_CAPACITY") or 1024)
-        tensors = [import_module(framework).zeros(1) for _ in range(capacity)]
+    def _clear(self, framework: str, earlier: threading.Thread | None) -> None:
+        if earlier is not None:  # Several ranks may ask at once.
+            earlier.join()
+        if framework not in self._reductions:
+            self._reductions[framework] = _filling_reduction(framework, self._frameworks[framework])
         try:
-            if tensors:
-                horovod.grouped_allreduce(tensors, name=name, op=horovod.Sum)
-        except Exception as error:  # The job may have ended, and then nobody waits.
-            self._error = error
+            self._reductions[framework]()
+        except Exception as error:
+            if not HAS_ENDED.search(f"{error}"):  # Else the rank that joins reports it.
+                raise
+
+
+def _filling_reduction(framework: str, horovod: Any) -> Callable[[], object]:
+    """Return a function that reduces as many tensors as this Horovod's cache holds."""
+    library, capacity = import_module(framework), int(os.getenv("HOROVOD_CACHE_CAPACITY") or 1024)
+
+    def reduce(zero: Any) -> Any:
+        how = {"name": "gossip_hvd_clear_cache", "op": horovod.Sum}
+        return horovod.grouped_allreduce([zero] * capacity, **how) if capacity else None
+
+    if framework == "torch":
+        return partial(reduce, library.zeros(1, dtype=library.float32, device="cpu"))
+    # Outside a graph TensorFlow would ignore the name, and a script's group could have the same.
+    return partial(library.function(reduce, autograph=False), library.zeros(1))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import TypeVar
 
@@ -25,17 +26,15 @@ def transfer_in_batches(
         begin: starts a batch; the number tells apart the two that are under way.
         what: names the transfer in the terminal.
     """
-    total, begun = sum(sizes), 0
-    finish: Finish = tuple
-    report_transfer_once(what, 0, total)
-    for number, batch in enumerate(_batches(sizes)):
-        finish_earlier, finish = finish, begin(items[batch], number % 2)
-        finish_earlier()
-        if number:
-            report_transfer_once(what, begun, total)
-        begun += sum(sizes[batch])
-    finish()
-    report_transfer_once(what, total, total)
+    total, done, batches = sum(sizes), 0, [*_batches(sizes)]
+    report_transfer_once(what, done, total)
+    under_way = deque(begin(items[first], 0) for first in batches[:1])
+    for i, batch in enumerate(batches, 1):
+        if i < len(batches):
+            under_way.append(begin(items[batches[i]], i % 2))
+        under_way.popleft()()
+        done += sum(sizes[batch])
+        report_transfer_once(what, done, total)
 
 
 def _batches(sizes: Sequence[int]) -> Iterator[slice]:

@@ -9,7 +9,7 @@ from gossip_hvd.job import pipelining
 @pytest.mark.parametrize(
     ("sizes", "expected"),
     [
-        ([], [0, 0]),
+        ([], [0]),
         ([4, 6], [0, "begin ab 0", "end ab", 10]),
         (
             [4, 6, 25, 1, 2],

@@ -71,12 +71,12 @@ def horovod_first(
     try:
         if not is_eager:
             return _in_graph(name or traced_name(f"{kind}.ranks"), tensors, by_horovod, by_library)
-        return _now(kind, name, tensors, by_horovod, by_library)
+        return _outside_graph(kind, name, tensors, by_horovod, by_library)
     finally:
         checks_sizes.reset(token)
 
 
-def _now(
+def _outside_graph(
     kind: str,
     name: str | None,
     tensors: Sequence[Any],

@@ -21,6 +21,7 @@ from gossip_hvd.errors import ConfigError, failing_as
 from gossip_hvd.job import session
 from gossip_hvd.job.horovod_join import HorovodJoin
 from gossip_hvd.torch.core.operations.backend import has_gpu_operations
+from gossip_hvd.torch.core.operations.horovod_operations import finish_operations_of_world
 from gossip_hvd.torch.core.operations.process_sets import global_process_set
 from gossip_hvd.torch.core.step.events import Training, follow_leader, trainings
 from gossip_hvd.torch.core.step.shadows import SKIPPED
@@ -65,6 +66,7 @@ def join(device: int = -1) -> int:
     if any(one.model.sharded for one in running()):
         collect_dropped_models()  # A dropped one must not be the reason for a refusal.
     _refuse_sharded()
+    finish_operations_of_world()
     zeros_on = device if device >= 0 else _device_of_models()
     horovods = HorovodJoin(current, partial(horovod.join, zeros_on))
     by_key = {training.model.key: training for training in trainings(running())}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from unittest import mock
 
 import horovod.tensorflow as horovod
@@ -229,6 +230,16 @@ def test_scalar_variables_of_other_dtypes_are_broadcast(me: Rank) -> None:
     number, text = tf.Variable(float(me.rank), dtype="bfloat16"), tf.Variable(f"rank {me.rank}")
     hvd.broadcast_variables([number, text], 1)
     assert (float(number.numpy()), text.numpy()) == (1.0, b"rank 1")
+
+
+@on_ranks(on(("tensorflow",), [Job(2, "world")]))
+def test_both_ranks_ask_to_clear_the_cache_before_either_has_joined(me: Rank) -> None:
+    operations = session.current().operations
+    ask = operations.ask_to_clear_cache
+    hvd.allgather(tf.ones([2]))
+    with mock.patch.object(operations, "ask_to_clear_cache", lambda f: (ask(f), time.sleep(0.3))):
+        hvd.join()
+    assert hvd.allgather(tf.ones([2])).shape == [4]
 
 
 @on_ranks(on(("tensorflow",), [Job(2, "world")]))

@@ -1,5 +1,7 @@
 """What a script of Horovod's takes for granted holds in the default scope."""
 
+import time
+
 import pytest
 import torch
 from launch import launch
@@ -62,6 +64,24 @@ def test_a_rank_in_join_gives_no_rows_also_to_a_name_that_horovod_knows(me: Rank
             assert hvd.broadcast(mine, last, name="root") == last + 1
             assert hvd.allreduce(mine, name="low", op=hvd.Min) == min(present) + 1
         assert hvd.join() == last
+
+
+@on_ranks([Job(2)])
+def test_a_rank_joins_with_operations_under_way_whatever_the_default_dtype(me: Rank):
+    mine = torch.tensor([me.rank + 1.0])
+    torch.set_default_dtype(torch.bfloat16)
+    try:
+        if me.rank:
+            time.sleep(0.3)
+        rows, total = hvd.allgather_async(mine, "early"), hvd.allreduce_async(mine, op=hvd.Sum)
+        if me.rank:
+            assert hvd.synchronize(rows).tolist() == [1, 2]
+            assert hvd.allgather(mine, "early").tolist() == [2]
+        hvd.join()
+    finally:
+        torch.set_default_dtype(torch.float32)
+    assert hvd.synchronize(total).item() == 3
+    assert me.rank or hvd.synchronize(rows).tolist() == [1, 2]
 
 
 GATHERING = """

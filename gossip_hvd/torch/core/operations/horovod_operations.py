@@ -32,7 +32,11 @@ from gossip_hvd.torch.core.operations.backend import (
     wait_until_done,
 )
 from gossip_hvd.torch.core.operations.own_operations import Call, OwnOperation
-from gossip_hvd.torch.core.operations.process_sets import has_own_operations, timed_if_world
+from gossip_hvd.torch.core.operations.process_sets import (
+    has_own_operations,
+    is_world,
+    timed_if_world,
+)
 from gossip_hvd.torch.core.operations.tensors import staged_for_horovod
 
 LONG_SPIN = 1.0
@@ -136,6 +140,18 @@ class HorovodOperation(Pending):
         ranks, what = call.process_set.ranks or (), f"{call.kind} {call.name!r}"
         facts = session.current().waits_for(ranks, what, travels=place is None)
         return place.added_to(facts) if place else facts
+
+
+def finish_operations_of_world() -> None:
+    """Wait for this rank's operations over all ranks; their results stay for ``synchronize``.
+
+    Horovod crashes if a rank enters its ``join`` while one is under way: it counts that rank twice.
+    """
+    for operation in [*_under_way]:
+        if operation._handle is not None and is_world(operation._call.process_set):
+            with while_waiting(_poll_all):
+                wait_until_done(operation._handle, operation._facts)
+            operation.poll()
 
 
 def _poll_all() -> None:
