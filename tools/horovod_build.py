@@ -2,7 +2,7 @@
 
 Horovod is released as source only, and the frameworks must be installed before it is compiled. So
 it cannot be an ordinary dependency of this package. The CMake files in ``cmake/`` set what current
-versions of PyTorch and TensorFlow need; Horovod's source is not changed.
+versions of PyTorch and TensorFlow need, and correct a buffer overflow in Horovod's ``join``.
 
 Each framework's part is built as a wheel of its own, so that one can be added later. The wheels are
 joined before they are installed.

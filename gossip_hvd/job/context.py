@@ -102,6 +102,8 @@ class Session:
             scope ``"node"``.
         host_ranks: by framework, its host library's set of all ranks, if that may average them.
         frameworks: the Horovod modules that run, by name.
+        with_join_fix: those that span all ranks, and can refuse an operation during ``join``.
+            Horovod as released overflows a buffer then, so it gets only sums over all ranks.
         closers: functions by name that ``shutdown`` calls first, while all ranks still run.
         wires: the models' wires, by number; the number of a deleted one is used again.
         compared: packages that have the same version on all ranks.
@@ -140,6 +142,7 @@ class Session:
     node_sets: dict[str, dict[tuple[int, ...], Any]] = field(default_factory=dict)
     host_ranks: dict[str, HostRanks] = field(default_factory=dict)
     frameworks: dict[str, Horovod] = field(default_factory=dict)
+    with_join_fix: set[str] = field(default_factory=set)
     closers: dict[str, Callable[[], None]] = field(default_factory=dict)
     wires: weakref.WeakValueDictionary[int, MpiWire] = field(
         default_factory=weakref.WeakValueDictionary

@@ -8,12 +8,16 @@ from typing import Any
 
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import waiting
+from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.context import HostRanks, Session
 from gossip_hvd.job.direct_calls import node_set_of, watch_direct_calls
 from gossip_hvd.job.environment import horovod_files, variables
 from gossip_hvd.job.horovod_join import require_no_unfinished_join
 
 Ranks = tuple[int, ...]
+
+JOIN_FIX = "horovod_has_join_fix"
+"""A function in a Horovod whose ``join`` has no buffer overflow; see ``tools/cmake``."""
 
 
 def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any) -> None:
@@ -45,6 +49,9 @@ def start_horovod(session: Session, framework: str, hvd: Any, process_sets: Any)
         )
         session.shard_set = next((sets[one] for one in alike if session.world.rank in one), alone)
     session.frameworks[framework] = hvd
+    is_fixed = hasattr(hvd.mpi_ops._basics.MPI_LIB_CTYPES, JOIN_FIX)
+    if everywhere and all(gather_values(session.world, is_fixed, "start Horovod")):
+        session.with_join_fix.add(framework)
     if everywhere and session.may_use_host:
         session.host_ranks[framework] = HostRanks("Horovod", hvd.global_process_set)
     if partial:

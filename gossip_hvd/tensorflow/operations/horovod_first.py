@@ -30,7 +30,6 @@ from gossip_hvd.tensorflow.operations.dispatch import (
     dtypes_of,
     has_gpu_operations,
     horovod_answers,
-    is_subset,
     traced_name,
     unless_refused,
 )
@@ -55,8 +54,6 @@ def horovod_first(
     if not tensors:
         return []
     current, is_eager = session.current(), tf.executing_eagerly()
-    if is_eager and kind in GATHERS and not is_subset(process_set):
-        current.horovod_cache.with_gathers.add("tensorflow")
     if horovod_answers(process_set, tensors):
         return by_horovod(tensors)
     dtypes = {*dtypes_of(tensors)}
@@ -86,12 +83,15 @@ def _outside_graph(
     """Carry out an operation outside a graph."""
     if len(tensors) > 1:
         return (by_horovod if _group_matches(kind, name, tensors) else by_library)(tensors)
-    shape, world, given = tensors[0].shape.as_list(), session.current().world, tensors
-    if kind not in GATHERS:  # The size is equal on all ranks.
-        if prod(shape) > counting.MOST or (kind == "broadcast" and prod(shape) <= FEW):
-            return by_library(tensors)
-    elif prod(shape) * world.size > counting.MOST:  # The others learn of it by a refusal.
-        given = [tf.zeros([shape[0], world.rank + 2, 0])]
+    shape, current, given = tensors[0].shape.as_list(), session.current(), tensors
+    if "tensorflow" not in current.with_join_fix:
+        return by_library(tensors)
+    if kind in GATHERS:
+        current.horovod_cache.with_gathers.add("tensorflow")
+        if prod(shape) * current.world.size > counting.MOST:  # A refusal tells the other ranks.
+            given = [tf.zeros([shape[0], current.world.rank + 2, 0])]
+    elif prod(shape) > counting.MOST or (kind == "broadcast" and prod(shape) <= FEW):
+        return by_library(tensors)  # The size is equal on all ranks.
     return unless_refused(kind, tensors, partial(by_horovod, given), partial(by_library, tensors))
 
 

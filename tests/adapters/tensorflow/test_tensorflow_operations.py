@@ -243,6 +243,15 @@ def test_both_ranks_ask_to_clear_the_cache_before_either_has_joined(me: Rank) ->
 
 
 @on_ranks(on(("tensorflow",), [Job(2, "world")]))
+def test_a_horovod_without_the_fix_of_join_gets_no_gather(me: Rank) -> None:
+    with (
+        mock.patch.object(session.current(), "with_join_fix", set()),
+        mock.patch.object(horovod, "allgather", side_effect=AssertionError),
+    ):
+        assert hvd.allgather([me.rank]).numpy().tolist() == [0, 1]
+
+
+@on_ranks(on(("tensorflow",), [Job(2, "world")]))
 def test_an_empty_group_has_no_results(me: Rank) -> None:
     assert hvd.grouped_allgather([]) == hvd.grouped_reducescatter([]) == []
 

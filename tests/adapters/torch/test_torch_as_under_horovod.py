@@ -1,7 +1,12 @@
 """What a script of Horovod's takes for granted holds in the default scope."""
 
+import random
+import sys
 import time
+from pathlib import Path
+from unittest import mock
 
+import horovod.torch as horovod
 import pytest
 import torch
 from launch import launch
@@ -9,6 +14,7 @@ from rank import Rank
 from ranks import Job, on_ranks
 
 import gossip_hvd.torch as hvd
+from gossip_hvd.job import session
 
 TRAINING = """
 import time
@@ -82,6 +88,33 @@ def test_a_rank_joins_with_operations_under_way_whatever_the_default_dtype(me: R
         torch.set_default_dtype(torch.float32)
     assert hvd.synchronize(total).item() == 3
     assert me.rank or hvd.synchronize(rows).tolist() == [1, 2]
+
+
+@on_ranks([Job(4)])
+def test_four_ranks_gather_and_join_in_any_order(me: Rank):
+    """Horovod as released overflows a buffer if rank 3 asks for a gather while others join."""
+    current, seeded = session.current(), random.Random(0)
+    for fixed in (current.with_join_fix, set()):
+        gather = mock.patch.object(horovod, "allgather_async", wraps=horovod.allgather_async)
+        with mock.patch.object(current, "with_join_fix", fixed), gather as by_horovod:
+            for _ in range(20):
+                steps = [seeded.randrange(4) for _ in range(me.size)]
+                for step in range(steps[me.rank]):
+                    rows = hvd.allgather(torch.tensor([me.rank]), name="rows")
+                    assert rows.tolist() == [rank for rank in range(4) if steps[rank] > step]
+                hvd.join()
+        assert by_horovod.called == bool(fixed)
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(Path(sys.prefix).name != ".venv", reason="make setup has not built Horovod")
+@on_ranks([Job(8)])
+def test_the_last_of_eight_ranks_makes_new_sums_while_the_others_join(me: Rank):
+    assert "torch" in session.current().with_join_fix
+    for _ in range(5):
+        for _ in range(20 * (me.rank == 7)):
+            assert hvd.allreduce(torch.tensor(8.0)) == 1
+        assert hvd.join() == 7
 
 
 GATHERING = """

@@ -104,6 +104,8 @@ def start(current: Session, call: Call, prefer_own: bool = False) -> Pending:
     # A rank in Horovod's ``join`` gives zeros, which are neutral only in a sum. MPI's minimum and
     # maximum may also drop a NaN.
     is_own = prefer_own or call.details.get("op") in NOT_SUMS
+    if call.kind != "allreduce" and "torch" not in current.with_join_fix:
+        is_own = is_own or members is horovod.global_process_set
     if (is_own or (not is_plain and _needs_own(call))) and has_own_operations(call.process_set):
         return OwnOperation(call)
     return HorovodOperation(current, call, members, is_plain)
