@@ -81,10 +81,11 @@ def test_a_tape_in_a_graph_gets_one_model_from_different_starts(me: Rank) -> Non
 
 @on_ranks(on(BOTH[:1], [Job(2)]))
 def test_a_broadcast_sends_only_the_variables_that_differ(me: Rank) -> None:
-    layer, world = keras.layers.Dense(7, kernel_initializer="ones"), session.current().world
+    layer = keras.layers.Dense(7, kernel_initializer="ones")
+    operations = session.current().operations
     layer.build((None, 100))
     layer.bias.assign(np.full(7, me.rank, np.float32))
-    with patch.object(world, "broadcast", wraps=world.broadcast) as send:
+    with patch.object(operations, "submit", wraps=operations.submit) as send:
         hvd.broadcast_variables(layer.variables, root_rank=1)
-    assert [call.args[0].size for call in send.call_args_list] == [7 * 4]
+    assert [one.size for call in send.call_args_list for one in call.args[2]] == [7 * 4]
     assert layer.get_weights()[1].tolist() == [1] * 7
