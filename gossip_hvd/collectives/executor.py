@@ -109,7 +109,7 @@ class Executor:
                 asked.handle.finish(response, result)
 
     def _delivered(self, response: Response, asked: Asked | None) -> list[Array]:
-        if asked is None:
+        if asked is None or not asked.outputs:  # The root of a broadcast may have none.
             return []
         deliver(response, asked.outputs)
         return asked.outputs
@@ -195,9 +195,10 @@ class Executor:
         inputs, outputs = _taken(request, asked)
         is_root = group.rank == root
         group.broadcast([one.view(np.uint8) for one in (inputs if is_root else outputs)], root)
-        for source, target in zip(inputs, outputs, strict=False):  # The root may have none.
-            if is_root and source is not target:
-                np.copyto(target, source)
+        if is_root and outputs:
+            for source, target in zip(inputs, outputs, strict=True):
+                if source is not target:
+                    np.copyto(target, source)
         return outputs
 
     def _add_process_set(self, response: Response, asked: Asked | None) -> list[Array]:

@@ -76,8 +76,8 @@ def reduced(request: Request, terms: Collection[bytes], size: int) -> list[Array
 
 
 def deliver(response: Response, outputs: Sequence[Array]) -> None:
-    """Write the result of a response into the outputs; the root of a broadcast may have none."""
+    """Write the result of a response into the outputs of the request."""
     start = 0
-    for target, length in zip(outputs, nbytes(response.request), strict=False):
+    for target, length in zip(outputs, nbytes(response.request), strict=True):
         target[...] = np.frombuffer(response.values, target.dtype, target.size, start)
         start += length

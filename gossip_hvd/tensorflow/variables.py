@@ -100,31 +100,34 @@ def copy_from_rank(variables: Sequence[Any], root_rank: int, what: str) -> list[
     Returns:
         Their positions.
     """
-    current, digests, kinds = session.current(), [], []
+    current, digests, kinds, sizes = session.current(), [], [], []
     for variable in variables:
         values = np.asarray(_values(variable))
         digests.append(digest_of_array(values))
-        kinds.append((values.dtype, values.shape, values.nbytes))
+        kinds.append((values.dtype, values.shape))
+        sizes.append(values.nbytes)
     differing = find_differing(current.world, digests, what)
 
     def send(batch: Sequence[int], number: int) -> Finish:
         is_root = current.world.rank == root_rank
-        rooms = [] if is_root else [aligned_bytes(kinds[i][2]) for i in batch]
+        rooms = [] if is_root else [aligned_bytes(sizes[i]) for i in batch]
         data = rooms or [np.ravel(_values(variables[i])).view(np.uint8) for i in batch]
         shapes, name = [one.shape for one in data], f"{what}.{number}"
         handle = current.operations.submit("broadcast", name, data, shapes, rooms, root=root_rank)
 
         def assign_received() -> None:
             handle.wait()
-            for i, room in zip(batch, rooms, strict=False):
-                _assign_sharing(variables[i], room.view(kinds[i][0]).reshape(kinds[i][1]))
+            if not is_root:
+                for i, room in zip(batch, rooms, strict=True):
+                    dtype, shape = kinds[i]
+                    _assign_sharing(variables[i], room.view(dtype).reshape(shape))
 
         return assign_received
 
     # One variable is sent in any case, so that a wrong root_rank is always an error.
-    sent = differing or sorted(range(len(variables)), key=lambda i: kinds[i][2])[:1]
+    sent = differing or sorted(range(len(variables)), key=sizes.__getitem__)[:1]
     shown = "copying the variables that differ between the machines"
-    transfer_in_batches(sent, [kinds[i][2] for i in sent], send, shown)
+    transfer_in_batches(sent, [sizes[i] for i in sent], send, shown)
     return differing
 
 

@@ -53,13 +53,13 @@ def horovod_first(
     """Return the results of an operation, which is no all-reduce; both ways give the same ones."""
     if not tensors:
         return []
-    current, is_eager = session.current(), tf.executing_eagerly()
     if horovod_answers(process_set, tensors):
         return by_horovod(tensors)
-    dtypes = {*dtypes_of(tensors)}
+    current, dtypes = session.current(), {*dtypes_of(tensors)}
     if current.scope == "node" or has_gpu_operations() or not dtypes <= {*HOROVODS_DTYPES}:
         return by_library(tensors)
     # Horovod's groups have one dtype, and in a graph it would choose their names itself.
+    is_eager = tf.executing_eagerly()
     is_unfit = len(dtypes) > 1 if is_eager else len(tensors) > 1 and kind == "reducescatter"
     lacks_rows = kind != "broadcast" and any(tensor.shape.rank == 0 for tensor in tensors)
     if is_unfit or lacks_rows or current.world.size == 1:

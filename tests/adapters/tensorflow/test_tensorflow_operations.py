@@ -219,10 +219,12 @@ def test_variables_of_any_size_are_broadcast_in_batches(me: Rank) -> None:
     read_before = [variable.read_value() for variable in mine]
     with mock.patch.object(pieces, "PIECE", 1 << 16):
         hvd.broadcast_variables(mine, 3)
-    for variable in mine[:3]:  # The memory that it has got is its own.
-        variable.assign_add(tf.zeros_like(variable))
     for found, expected in zip(mine + read_before, state(3) + state(me.rank), strict=True):
         np.testing.assert_array_equal(found, expected, strict=True)
+    for variable, received in zip(mine[:4], state(3), strict=False):  # Its memory is its own.
+        read = variable.read_value()
+        variable.assign_add(tf.ones_like(variable))
+        np.testing.assert_array_equal([read, variable], [received, received + 1])
 
 
 @on_ranks(on(("tensorflow",), [Job(2, "world")]))
