@@ -18,6 +18,7 @@ from gossip_hvd.auto.sampling import samples
 from gossip_hvd.engine.weights.equal_replicas import PERIOD
 from gossip_hvd.errors import NotFiniteError
 from gossip_hvd.torch.core.checks import checked_steps
+from gossip_hvd.torch.core.reduction import sparse
 from gossip_hvd.torch.core.step.events import trainings
 
 MB = 1 << 20
@@ -109,3 +110,22 @@ def test_a_row_that_is_not_finite_ends_the_job(me: Rank) -> None:
         run.table.weight.data[777] = torch.nan
         with pytest.raises(NotFiniteError, match="are not finite"):
             run.train(SPACING * PERIOD)
+
+
+@on_ranks([Job(2, "world")])
+def test_a_rank_coalesces_its_rows_while_many_of_them_repeat(me: Rank) -> None:
+    distinct, repeated = torch.arange(8), torch.tensor([3] * 7 + [5])
+    adding = mock.patch.object(sparse, "added", wraps=sparse.added)
+    with scripted({0: "host"}), mock.patch.object(sparse, "RECOUNT", 4), adding as added:
+        run, gathered = Lookups(), []
+        run.train(4)
+        for own in [repeated] * 2 + [distinct] + [repeated] * 2:
+            run.optimizer.zero_grad()
+            run.table(distinct if me.rank else own).sum().backward()
+            gradient = run.table.weight.grad
+            expected = torch.cat([own, distinct]).bincount(minlength=ROWS) / 2
+            assert torch.equal(gradient.to_dense()[:, 0], expected)
+            assert gradient.is_coalesced()
+            gathered.append(len(added.call_args.args[0]))
+            run.optimizer.step()
+    assert gathered == [2 + 8, 2 + 8, 8 + 8, 8 + 8, 2 + 8]

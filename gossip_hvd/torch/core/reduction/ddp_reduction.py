@@ -64,6 +64,7 @@ class DdpReduction(NodeReduction):
                 members=[m for m in bundle.members if (id(m[1]) in ids) == inside],
                 ready=set(),
                 launched=[],
+                flat=None,
             )
             for bundle in self._bundles
             for inside in (False, True)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from itertools import compress
 from typing import Any
 
 import torch
-from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
 
 from gossip_hvd.torch.core.operations import compat
 
@@ -20,15 +20,40 @@ def are_many_and_small(gradients: Sequence[torch.Tensor]) -> bool:
     return len(gradients) >= FEWEST and sum(map(torch.numel, gradients)) <= SMALL * len(gradients)
 
 
-def flatten(gradients: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Return the values of dense tensors of one dtype and device, one after the other."""
-    with torch.no_grad():
-        flat: torch.Tensor = _flatten_dense_tensors(gradients)  # type: ignore[no-untyped-call]
-    return flat
+class FlatGradients:
+    """One tensor with room for dense gradients of one dtype and device, one after the other.
+
+    It is kept from step to step, since to make the view of a gradient takes longer than its copy.
+
+    Attributes:
+        values: that tensor.
+    """
+
+    def __init__(self, gradients: Sequence[torch.Tensor]) -> None:
+        self._shapes = [gradient.shape for gradient in gradients]
+        sizes = [shape.numel() for shape in self._shapes]
+        self.values = gradients[0].new_empty(sum(sizes))
+        self._views = [*map(torch.Tensor.view, torch.split(self.values, sizes), self._shapes)]
+        self._is_in_use = False  # An operation whose wait has raised may still write to it.
+
+    def fits(self, gradients: Sequence[torch.Tensor]) -> bool:
+        """Return whether it is free, and has been made for gradients like these."""
+        values, first = self.values, gradients[0]
+        if self._is_in_use or values.dtype != first.dtype or values.device != first.device:
+            return False
+        return self._shapes == [gradient.shape for gradient in gradients]
+
+    def copy_from(self, gradients: Sequence[torch.Tensor]) -> None:
+        """Copy these gradients into ``values``."""
+        self._is_in_use = True
+        _copy(self._views, gradients)
+
+    def copy_to(self, gradients: Sequence[Any], wanted: Sequence[bool]) -> None:
+        """Copy ``values`` into those of the gradients that are wanted."""
+        _copy([*compress(gradients, wanted)], [*compress(self._views, wanted)])
+        self._is_in_use = False
 
 
-def copy_from_flat(flat: torch.Tensor, gradients: Sequence[Any], wanted: Sequence[bool]) -> None:
-    """Undo ``flatten`` for those of the gradients that are wanted."""
-    with torch.no_grad():
-        parts = _unflatten_dense_tensors(flat, gradients)  # type: ignore[no-untyped-call]
-        compat.copy_all([*compress(gradients, wanted)], [*compress(parts, wanted)])
+def _copy(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+    with torch.no_grad() if torch.is_grad_enabled() else nullcontext():
+        compat.copy_all(targets, sources)

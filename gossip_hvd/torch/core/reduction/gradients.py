@@ -18,6 +18,7 @@ from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.backend import horovod, is_done, result_of, watched
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor
 from gossip_hvd.torch.core.reduction import sparse
+from gossip_hvd.torch.core.reduction.flat import FlatGradients
 
 Named = tuple[str, torch.Tensor]
 Names = Mapping[torch.Tensor, str]
@@ -37,6 +38,7 @@ class Bundle:
         asked: whether the user wants just these together.
         sharded: whether its one member is a DTensor.
         launched: while it is under way, what each operation reduces.
+        flat: takes its gradients, if they last travelled as one tensor.
     """
 
     members: list[Named]
@@ -44,6 +46,7 @@ class Bundle:
     sharded: bool = False
     ready: set[int] = field(default_factory=set)
     launched: list[Launched] = field(default_factory=list)
+    flat: FlatGradients | None = None
 
 
 @dataclass
@@ -63,7 +66,7 @@ class Launched:
     handle: Any
     members: list[Named]
     prepared: list[tuple[torch.Tensor, Any]]
-    flat: torch.Tensor | None = None
+    flat: FlatGradients | None = None
     collected: bool = False
     streams: Streams | None = None
     error: Exception | None = None

@@ -9,7 +9,7 @@ import functools
 import sys
 import threading
 import weakref
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import compress
@@ -41,7 +41,7 @@ from gossip_hvd.torch.core.operations.dtensors import is_dtensor, local
 from gossip_hvd.torch.core.operations.pieces import size_of
 from gossip_hvd.torch.core.reduction import privacy, sparse
 from gossip_hvd.torch.core.reduction.final_gradients import FinalGradients, changed_while_reduced
-from gossip_hvd.torch.core.reduction.flat import are_many_and_small, copy_from_flat, flatten
+from gossip_hvd.torch.core.reduction.flat import FlatGradients, are_many_and_small
 from gossip_hvd.torch.core.reduction.gradients import (
     BUCKET,
     AveragedGradients,
@@ -145,6 +145,7 @@ class NodeReduction:
         self.weighing: dict[int, Any] = {}
         self._done_passes, self._in_hook = 0, threading.Lock()
         self._sparse: dict[int, int] = {}  # by parameter, the sparse dimensions of its gradient
+        self._row_gathers = defaultdict[str, sparse.RowGather](sparse.RowGather)
         # Whose gradient may yet turn out to be sparse: no rank of the node has had one.
         self._unknown: set[int] = set()
         self._under_way: deque[Launched] = deque()
@@ -610,8 +611,10 @@ class NodeReduction:
             launched = Launched(None, some, [])
             if (ranks := self._set_of(some[0][1])) is not None:
                 if self._may_flatten(bundle, tensors):
-                    launched.flat = flatten(tensors)
-                    tensors = [launched.flat]
+                    if bundle.flat is None or not bundle.flat.fits(tensors):
+                        bundle.flat = FlatGradients(tensors)
+                    bundle.flat.copy_from(tensors)
+                    launched.flat, tensors = bundle.flat, [bundle.flat.values]
                 launched.prepared = [*map(self._prepare, some, tensors)]
                 launched.handle = self._begin(some, launched.prepared, ranks)
             elif self._has_own_compressor and not (tensors[0].is_sparse or self._following):
@@ -632,7 +635,7 @@ class NodeReduction:
         name, tensor = f"{self._reducers.prefix}.{members[0][0]}", prepared[0][0]
         if tensor.is_sparse:
             may_meet_join = self._reducers.may_meet_join(ranks)
-            return sparse.begin(tensor, name, ranks, may_meet_join=may_meet_join)
+            return self._row_gathers[name].begin(tensor, name, ranks, may_meet_join=may_meet_join)
         # With version counters of their own, so that only the program's writes count as changes.
         tensors = [tensor.data for tensor, _ in prepared]
         how = {**self._arguments, "process_set": ranks}
@@ -737,16 +740,14 @@ class NodeReduction:
                 parameter.grad = parameter.grad.to_sparse(self._sparse[id(parameter)])
         self._final.accept(launched.members if launched.prepared else rows)
 
-    def _unflatten(self, launched: Launched, flat: torch.Tensor) -> None:
+    def _unflatten(self, launched: Launched, flat: FlatGradients) -> None:
         """Put the result of a flat tensor into ``grad``, except where fp16 was too narrow."""
-        (tensor, context), skipped = launched.prepared[0], self._not_in_fp16
-        self._decompress(
-            [(tensor, context, torch.view_as_real(flat) if flat.is_complex() else flat)]
-        )
+        (tensor, context), skipped, values = launched.prepared[0], self._not_in_fp16, flat.values
+        if tensor is not values:
+            target = torch.view_as_real(values) if values.is_complex() else values
+            self._decompress([(tensor, context, target)])
         parameters = [p for _, p in launched.members]
-        copy_from_flat(
-            flat, [p.grad for p in parameters], [id(p) not in skipped for p in parameters]
-        )
+        flat.copy_to([p.grad for p in parameters], [id(p) not in skipped for p in parameters])
         self._final.accept(launched.members)
 
     def _decompress(self, copies: Sequence[tuple[torch.Tensor, Any, torch.Tensor]]) -> None:
