@@ -42,10 +42,14 @@ class JobTuners(Generic[T]):
         """Add the newest model's."""
         self._turns[tuner] = deque(maxlen=RECENT + 1)
 
-    def note_round(self, tuner: T, seconds: float, cpu: CpuTimes) -> None:
-        """Tell the other models' timers of a round that has taken so long."""
+    def count_round(self, tuner: T) -> None:
+        """Count a round of this model; ``note_round`` does that too."""
         self._rounds += 1
         self._turns[tuner].append(self._rounds)
+
+    def note_round(self, tuner: T, seconds: float, cpu: CpuTimes) -> None:
+        """Tell the other models' timers of a round that has taken so long."""
+        self.count_round(tuner)
         for other, turns in [*self._turns.items()]:
             if other is not tuner and turns:
                 other.timer.leave_out(seconds, cpu)

@@ -58,8 +58,8 @@ LEAST_LOSS = 0.1
 MERGE_COPIES = 3
 """The copies of the model that gossip sends in its first round and in the merge after it."""
 
-MOST_ROUNDS = 100
-"""Between two reviews."""
+MOST_ROUNDS, LEAST_SECONDS = 100, 2.0
+"""Between two reviews; more rounds pass if the host library's steps fill less than that time."""
 
 DRIFT = 3.0
 """A review costs nodes that have drifted apart about so many of a step's waits for many peers."""
@@ -438,7 +438,8 @@ def _settle(state: PolicyState, review: Review, estimates: Estimates) -> PolicyS
     step, review_seconds = estimates.step(kept), 8 * job.latency
     if job.late and (kept.has_one_peer or kept.is_delayed):
         review_seconds += DRIFT * job.late.many_peers
-    rounds = min(rounds_between_probes(step, review_seconds), MOST_ROUNDS)
+    most = max(MOST_ROUNDS, round(LEAST_SECONDS / max(step, 1e-3)) if kept.is_host else 0)
+    rounds = min(rounds_between_probes(step, review_seconds), most)
     growth = 4 if job.late else 2
     rounds = min(rounds, growth * (state.rounds_to_review if state.is_settled else TRIAL))
     if not kept.is_gossip and _is_gossip_near(state, review, estimates):

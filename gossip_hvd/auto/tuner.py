@@ -45,7 +45,6 @@ from gossip_hvd.auto.rule import is_notable
 from gossip_hvd.auto.savings import Savings
 from gossip_hvd.auto.step_times.measurements import SMALLEST, Lateness, RecentSteps
 from gossip_hvd.auto.step_times.optimizer_steps import OptimizerSteps
-from gossip_hvd.auto.step_times.processor import CpuTimes
 from gossip_hvd.auto.step_times.round_timer import RoundTimer
 from gossip_hvd.auto.step_times.step_time import StepModel
 from gossip_hvd.auto.step_times.step_window import StepWindow
@@ -382,7 +381,7 @@ class Tuner(FixedOptions):
             return False
         self._rounds_to_review -= 1
         self.timer.skip_round(is_last=self._rounds_to_review == TRIAL)
-        self._job.note_round(self, 0.0, CpuTimes())
+        self._job.count_round(self)
         return True
 
     def run_round(self, round_: Steps) -> Steps:

@@ -104,6 +104,11 @@ class NamedOperations(ABC):
         """How many steps this rank has made or followed."""
         return self._steps.count
 
+    @property
+    def has_joined_ranks(self) -> bool:
+        """Whether this rank knows of any rank that is in ``join``."""
+        return bool(self._steps.joined)
+
     def shadowed(self, step: int, ranks: Iterable[int]) -> bool:
         """Whether any of these ranks has joined before this step, and only follows it.
 

@@ -270,6 +270,12 @@ def test_reviews_become_rare():
     assert run.state.rounds_to_review == 100
 
 
+def test_reviews_of_very_short_steps_come_every_two_seconds():
+    run = Run(link(0.004, 0.001)).train(1500)
+    assert run.state.present.is_host
+    assert run.state.rounds_to_review * run.state.usual.step == pytest.approx(2.0, rel=0.05)
+
+
 def test_no_lossy_candidate_runs_before_a_sample_has_shown_that_it_fits():
     run = Run(link(1.0, 20.0, nodes=4), evidence=Evidence(False, True, unproven=LOSSY)).train(4)
     run.evidence = Evidence(False, True, unproven=LOSSY - {FOUR_BITS})

@@ -21,7 +21,7 @@ EXCHANGES = 4
 class SavedReplica(Check):
     """Follows the saves of one model; its framework calls ``saved`` from any thread."""
 
-    topic = "saved replica"
+    topic, may_rest = "saved replica", True
     _merges = -1  # of the job, at the last step
     _has_saved = False
     _exchanges_left = _bytes_sent = 0

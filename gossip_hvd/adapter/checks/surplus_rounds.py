@@ -13,20 +13,19 @@ HABIT = 3
 class SurplusRounds(Check):
     """Counts on rank 0 the reductions between two steps."""
 
-    topic = "surplus rounds"
-    _rounds = _in_a_row = 0
+    topic, may_rest = "surplus rounds", True
+    _in_a_row = _last_step = 0
 
     def start(self) -> bool:  # noqa: D102
         return super().start() and self.sampler.exchanges and not self.sampler.session.world.rank
 
-    def on_reduction(self) -> None:  # noqa: D102
-        self._rounds += 1
-
     def on_step(self, reading: Reading | None) -> None:  # noqa: D102
-        n, self._rounds = self._rounds, 0
+        sampler, n = self.sampler, self.sampler.reductions_in_step
+        before = self._in_a_row if sampler.steps == self._last_step + 1 else 0
         # A loop's way shows under all-reduce; what auto's gossip adds to it are skipped steps.
-        may_be_skips = self.sampler.chooses_method and not self.sampler.all_reduces
-        self._in_a_row = self._in_a_row + 1 if n > 1 and not may_be_skips else 0
+        may_be_skips = sampler.chooses_method and not sampler.all_reduces
+        self._in_a_row = before + 1 if n > 1 and not may_be_skips else 0
+        self._last_step = sampler.steps
         if self._in_a_row != HABIT:
             return
         remedy = either(

@@ -147,8 +147,11 @@ class StepSampler:
             after the round, and then sees a change one step early.
         hides_own_gradient: whether that all-reduce was the host library's, which leaves no node's
             own gradient to be read.
+        reductions_in_step: since the end of the last ``stepping``.
         is_resting: whether the host library's steps are so short that most subscribers hear only
-            the reductions for which ``is_sampled`` is true, and the last of each ``PERIOD``.
+            the reductions for which ``is_sampled`` is true, the last of each ``PERIOD``, and those
+            that follow another without a step.
+        is_timed: whether a subscriber times the next steps, so that they are all heard.
         has_finding: whether the tuner has been given a reason not to gossip.
         errors: by topic, the errors that have removed subscribers.
         read_weights: returns a sample of the weights as they are now; the framework sets it.
@@ -166,9 +169,9 @@ class StepSampler:
         self.count, self.steps, self.era = 0, 0, [0, 0]
         self.chooses_method = self.exchanges and model.options.is_auto_method
         self._is_limited = model.options.forbids_gossip
-        self.total = self.rounds = self.sparse_bytes = 0
+        self.total = self.rounds = self.reductions_in_step = self.sparse_bytes = 0
         self.all_reduces = self.may_have_averaged = self.chooses_method
-        self.hides_own_gradient = self.has_finding = self.is_resting = False
+        self.hides_own_gradient = self.has_finding = self.is_resting = self.is_timed = False
         self.errors: dict[str, Exception] = {}
         self.read_weights: Callable[[], Sample | None] = lambda: None
         self._subscribers: tuple[Subscriber, ...] = ()
@@ -318,17 +321,20 @@ class StepSampler:
         if not self.count:
             self.era = [self.era[0], rounds]
         self.count, self.total, self.rounds = self.count + 1, self.total + 1, rounds
+        self.reductions_in_step += 1
         model = self.model()
-        if self.chooses_method and model is not None:
+        is_short = model is not None and model.had_empty_round
+        if self.chooses_method and model is not None and not (is_short and self.is_resting):
             method = model.method
             self.may_have_averaged = self.all_reduces or method.needs.replicated
             self.all_reduces = method.needs.replicated
             self.hides_own_gradient = isinstance(method, HostAllReduce)
-        is_short = model is not None and model.had_empty_round
-        self.is_resting = is_short and not (is_sampled(self.count) or rounds % PERIOD == PERIOD - 1)
+        is_unusual = self.is_timed or self.reductions_in_step > 1 or rounds % PERIOD == PERIOD - 1
+        self.is_resting = is_short and not (is_unusual or is_sampled(self.count))
         if self.enabled and not is_short:
             self.poll()
-        self.publish(methodcaller("on_reduction"), "on_reduction")
+        if self._audience("on_reduction"):
+            self.publish(methodcaller("on_reduction"), "on_reduction")
 
     def weighed(self, sample: Sample | None) -> None:
         """Report the weights at this reduction."""
@@ -356,6 +362,7 @@ class StepSampler:
         """Count a step of the optimizer, with its hyperparameters if they are wanted."""
         self.steps += 1
         self.publish(methodcaller("on_step", reading), "on_step")
+        self.reductions_in_step = 0
 
     def stepped(self, probe: Probe) -> None:
         """Report the sample of the step that the optimizer has taken."""

@@ -68,15 +68,15 @@ class StepTimer:
         self._longest = Clocks(0.0, 0.0)  # the duration and the wait of that step
         self.usual_waiting = 0.0
 
-    def step(self) -> dict[str, float] | None:
-        """Note that a step has ended; at the end of a window, returns what it has measured."""
+    def step(self, count: int = 1) -> dict[str, float] | None:
+        """Note that so many steps have ended; at the end of a window, returns its measurements."""
         now, previous = Clocks(time.monotonic(), seconds_waited()), self._previous
-        self._previous, self._steps, result = now, self._steps + 1, None
+        self._previous, self._steps, result = now, self._steps + count, None
         step = Clocks(now.time - previous.time, now.waited - previous.waited)
         if step.waited > self._longest.waited:
             self._longest = step
         if self._start is not None and self.is_timing:
-            self._timed.append(step.time - step.waited)
+            self._timed.append((step.time - step.waited) / count)
             if len(self._timed) >= TIMED_STEPS or now.time >= self._timed_from + TIMED_SECONDS:
                 wall = max(1e-9, now.time - self._start.time)
                 other_waits = now.waited - self._start.waited - self._longest.waited
@@ -136,7 +136,7 @@ def _rank_samples(processor: Sequence[Any], steps: Sequence[Sequence[Any]]) -> R
 class StepWindows(Subscriber):
     """Measures this rank's windows; rank 0 publishes each once all ranks have reported."""
 
-    topic = "speed"
+    topic, may_rest = "speed", True
 
     def start(self) -> bool:  # noqa: D102
         session = self.sampler.session
@@ -152,18 +152,19 @@ class StepWindows(Subscriber):
         return self.sampler.method.needs.exchanges and not session.roster.stays_alone
 
     def on_step(self, reading: Reading | None) -> None:  # noqa: D102
-        weight, engine = self._weight, self.sampler.engine
-        if self._reductions == self.sampler.count or engine is None:
+        sampler, weight, engine = self.sampler, self._weight, self.sampler.engine
+        if self._reductions == sampler.count or engine is None:
             return
-        self._reductions = self.sampler.count
-        if not self.sampler.is_resting:
-            is_whole = weight.step is not None and weight.step.is_whole
-            if is_whole or (weight.nodes, weight.shares) != (self._nodes, self._shares):
-                self._restart()
-            self._byte_counts.add(self._bytes_sent())
-            self._has_untuned_step |= tuner_of(engine).awaits_review
-        measured = self._timer.step()
-        (weight.timers.add if self._timer.is_timing else weight.timers.discard)(self._timer)
+        unheard = max(0, sampler.count - self._reductions - sampler.reductions_in_step)
+        self._reductions = sampler.count
+        is_whole = weight.step is not None and weight.step.is_whole
+        if is_whole or (weight.nodes, weight.shares) != (self._nodes, self._shares):
+            self._restart()
+        self._byte_counts.add(self._bytes_sent())
+        self._has_untuned_step |= tuner_of(engine).awaits_review
+        measured = self._timer.step(1 + unheard)
+        sampler.is_timed = self._timer.is_timing
+        (weight.timers.add if sampler.is_timed else weight.timers.discard)(self._timer)
         if not measured:
             return
         report = self._report(measured)

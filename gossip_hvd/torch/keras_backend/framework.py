@@ -197,6 +197,13 @@ class Torch:
         """Return the tensors of ``trace`` if it is due, or else the others."""
         return trace() if is_due(*numbers) else dict(otherwise)
 
+    def run_if_foreseen(
+        self, key: str, may_be_due: Callable[[], bool], trace: Callable[[], dict[int, Any]]
+    ) -> None:
+        """Run ``trace`` if it may be due."""
+        if may_be_due():
+            trace()
+
     def shortcut_if(self, key: str, are_equal: Callable[[], bool]) -> Shortcut:
         """Make one that is never taken, since the program computes in its own order."""
         return lambda tensors, compute: compute(tensors)

@@ -22,6 +22,7 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.host_reduction import Devices
 from gossip_hvd.auto import policy
 from gossip_hvd.auto.candidates import HostLibrary
+from gossip_hvd.auto.sampling.windows import StepTimer
 from gossip_hvd.auto.step_times.round_timer import RoundTimer
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.errors import ConfigError, NotFiniteError
@@ -398,6 +399,25 @@ def test_checks_that_rest_still_count_every_pass_and_find_infinite_weights(me: R
         with pytest.raises(NotFiniteError):
             for _ in range(33):
                 step(1)
+
+
+@on_ranks([Job(2)])
+def test_a_function_of_after_mixing_also_follows_a_step_whose_round_is_only_counted(me: Rank):
+    with mock.patch.object(policy, "update", side_effect=settled):
+        run, calls = Run(me), []
+        run.gossip.after_mixing(lambda: calls.append(run.gossip.round))
+        run.train(35)
+    assert calls == [*range(1, 36)]
+
+
+@on_ranks([Job(2)])
+def test_a_window_counts_the_steps_in_which_the_checks_rest(me: Rank) -> None:
+    step = mock.patch.object(StepTimer, "step", autospec=True, return_value=None)
+    with mock.patch.object(policy, "update", side_effect=settled), step as timer:
+        Run(me).train(64)
+    counts = [call.args[1] for call in timer.call_args_list]
+    assert sum(counts) == 64
+    assert max(counts) > 1
 
 
 @on_ranks([Job(2), UNEQUAL])

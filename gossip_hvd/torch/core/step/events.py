@@ -192,11 +192,16 @@ class Training:
             self._early.end(self.model.engine.unsent_bytes)
         if self.parameters.resting:
             return
-        self._find_leader()
+        if not self.model.spans_all_ranks:
+            self.shadows.find_leader(self._number, self._is_round_overdue)
         self._inform_engine()
-        self.sampler.sparse_bytes = self.reduction.sparse_bytes
+        if not self.sampler.is_resting:
+            self.sampler.sparse_bytes = self.reduction.sparse_bytes
         self._checked.reduced_in_node(self._early.blocked_by if self._early else None)
         self.model.reduced()
+        if self._is_only_counted:
+            iterations.reduced(self.model)
+            return
         if self._script.share_overflow(is_out_of_data=self.shadows.following) and self._early:
             self._early.note_overflow()
         self._checked.reduced()
@@ -210,9 +215,14 @@ class Training:
         model = self.model
         model.reclaim()
         self._refuse_wrong_step(closure)
-        self.sampler.step_called()
+        if not self.sampler.is_resting:
+            self.sampler.step_called()
         if closure is None and (self.reduction.is_private or not self._skipping):
             self._synchronize()
+        if closure is None and self._is_only_counted:
+            self._checked.before_step()
+            model.before_step()
+            return None
         self._script.take_back()
         # The learning rates may have changed since backward.
         rates = self._rates() if model.base_method.needs_rate else []
@@ -238,6 +248,12 @@ class Training:
 
     def after_step(self) -> None:
         """The optimizer has stepped."""
+        if self._is_only_counted and not self.model.engine.in_step:
+            self.reduction.used()
+            self.projections.call()
+            iterations.stepped(self.model)
+            self.model.count_step()
+            return
         self._collectives.stepped()
         self._checked.after_step()
         if self._early:
@@ -254,6 +270,8 @@ class Training:
         self.projections.due = not self.parameters.resting
         iterations.stepped(self.model)
         self.model.after_step()
+        if self.projections.due:
+            self.projections.call()
         repair_replicas(self.model, self.parameters.state, self.sampler)
         self.model.count_step()
 
@@ -344,10 +362,14 @@ class Training:
         job = self.model.session
         return job.operations.shadowed(self._number, range(job.world.size))
 
-    def _find_leader(self) -> None:
-        if not self.model.spans_all_ranks:
-            overdue = not self._steps.in_step() and self.model.engine.overdue
-            self.shadows.find_leader(self._number, overdue)
+    def _is_round_overdue(self) -> bool:
+        return not self._steps.in_step() and self.model.engine.overdue
+
+    @property
+    def _is_only_counted(self) -> bool:
+        """Whether the last reduction had no round, and no check or joined rank needs its step."""
+        is_quiet = self.model.had_empty_round and self.sampler.is_resting
+        return is_quiet and self.shadows.leader is None and not self.shadows.following
 
     def _inform_engine(self) -> None:
         """Of what the method needs for its round, and of weights that the program has loaded."""

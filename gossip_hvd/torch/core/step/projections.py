@@ -83,6 +83,12 @@ class Projections:
         """Call the functions if the weights have changed; a round on a copy does not count."""
         due, self.due = self.due, False
         if self._functions and (due or _writes(weights) != self._writes):
+            self.call()
+
+    def call(self) -> None:
+        """Call the functions; a step whose round is only counted must do that itself."""
+        self.due = False
+        if self._functions:
             with torch.no_grad():
                 for function in list(self._functions.values()):
                     function()

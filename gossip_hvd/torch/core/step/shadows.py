@@ -12,6 +12,7 @@ reduction before the others have confirmed that they know (see ``joining``).
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, ClassVar
 
 import torch
@@ -61,14 +62,16 @@ class Shadows:
         """Whether this rank copies the steps of another one."""
         return self.following and self.leader is not None
 
-    def find_leader(self, step: int, overdue: bool) -> None:
+    def find_leader(self, step: int, is_overdue: Callable[[], bool]) -> None:
         """At the end of each reduction: find out who leads, and with which learning rates.
 
         Args:
             step: the number of the reduction, counted over all models.
-            overdue: whether this rank is about to run the round of a step that it has skipped.
+            is_overdue: whether this rank is about to run the round of a step that it has skipped.
         """
         current = self._model.session
+        if not (self.following or current.operations.has_joined_ranks):
+            return
         ranks = current.node_ranks
         if len(ranks) == 1 or not (self.following or current.operations.shadowed(step, ranks)):
             return
@@ -80,7 +83,7 @@ class Shadows:
         if self.leader is not None:
             Shadows.any_led = True
             rates = [float(group.get("lr") or 0.0) for group in self._optimizer.groups]
-            first, *rates = self._told([float(overdue), *rates], self._name)
+            first, *rates = self._told([float(is_overdue()), *rates], self._name)
             self.overdue = bool(first)
             self._set_rates(rates)
         elif before is not None:
