@@ -175,7 +175,8 @@ def _disagreement(
         if other[:-1] != terms:
             wrong = wrong or _difference(first, other) or _impossible(other, ranks)
         if wrong:
-            return f"{wrong} ({first.kind} {first.name!r}: ranks {first_rank} and {rank}.)"
+            who = f"rank {rank}" if rank == first_rank else f"ranks {first_rank} and {rank}"
+            return f"{wrong} ({first.kind} {first.name!r}: {who}.)"
     if joined and first.kind == "alltoall":
         return f"Alltoall is not supported with Join at this time. (rank {joined[0]} has joined.)"
     if first.kind == "broadcast" and first.root in joined:

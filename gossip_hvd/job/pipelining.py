@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 from gossip_hvd.buffer import pieces
@@ -32,7 +33,13 @@ def transfer_in_batches(
     for i, batch in enumerate(batches, 1):
         if i < len(batches):
             under_way.append(begin(items[batches[i]], i % 2))
-        under_way.popleft()()
+        try:
+            under_way.popleft()()
+        except Exception:
+            for finish in under_way:  # A second attempt needs the name of this batch.
+                with suppress(Exception):
+                    finish()
+            raise
         done += sum(sizes[batch])
         report_transfer_once(what, done, total)
 

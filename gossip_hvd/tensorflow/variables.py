@@ -85,6 +85,8 @@ def _broadcast_now(variables: Sequence[Any], root_rank: int, state: Sequence[Any
 
     with broadcasting(world, "finish exchanges", root_rank, sent), current.collectives.steady():
         differing = copy_from_rank(variables, root_rank, "broadcast_variables")
+        if not differing:  # A wrong root_rank is an error in any case.
+            current.operations.compute("broadcast", "root_rank", [np.zeros(1)], root=root_rank)
     if differing:
         note_replaced(root_rank, partial(_digest_of, variables[differing[0]]))
     _renew_constants(variables)
@@ -124,10 +126,8 @@ def copy_from_rank(variables: Sequence[Any], root_rank: int, what: str) -> list[
 
         return assign_received
 
-    # One variable is sent in any case, so that a wrong root_rank is always an error.
-    sent = differing or sorted(range(len(variables)), key=sizes.__getitem__)[:1]
     shown = "copying the variables that differ between the machines"
-    transfer_in_batches(sent, [sizes[i] for i in sent], send, shown)
+    transfer_in_batches(differing, [sizes[i] for i in differing], send, shown)
     return differing
 
 
@@ -225,11 +225,10 @@ def _merge_buffers(variables: Sequence[Any], layers: Mapping[int, int], *, by_no
     )
     rule.warn_of_unlike(call, [*map(_path, unlike)])
     copying = any(getattr(v, "trainable", True) for v in variables)
-    for variable in differing:
-        if copying:
-            current.collectives.from_rank_0(partial(copy_from_rank, [variable], 0, call))
-        else:
-            _average(variable, by_node)
+    if copying and differing:
+        current.collectives.from_rank_0(partial(copy_from_rank, differing, 0, call))
+    for variable in () if copying else differing:
+        _average(variable, by_node)
     floats = [_path(v) for v in differing if copying and "float" in dtype_name(v)]
     rule.warn_of_copied(call, floats, f"call hvd.{call} with them alone, before the merge")
 

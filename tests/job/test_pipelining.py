@@ -3,6 +3,7 @@
 import pytest
 
 from gossip_hvd.buffer import pieces
+from gossip_hvd.errors import OperationError
 from gossip_hvd.job import pipelining
 
 
@@ -28,3 +29,20 @@ def test_two_batches_are_under_way_and_only_finished_ones_count(monkeypatch, siz
     monkeypatch.setattr(pipelining, "report_transfer_once", lambda _, done, __: events.append(done))
     pipelining.transfer_in_batches("abcde"[: len(sizes)], sizes, begin, "copying")
     assert events == expected
+
+
+def test_a_batch_that_fails_leaves_no_other_under_way(monkeypatch):
+    ended = []
+
+    def begin(batch, number):
+        def fail():
+            ended.append(batch)
+            raise OperationError(batch)
+
+        return fail
+
+    monkeypatch.setattr(pieces, "PIECE", 10)
+    monkeypatch.setattr(pipelining, "report_transfer_once", lambda *_: None)
+    with pytest.raises(OperationError, match="a"):
+        pipelining.transfer_in_batches("abc", [10] * 3, begin, "copying")
+    assert ended == ["a", "b"]

@@ -55,7 +55,7 @@ class LastingCollectives(Collectives):
         self._job.connector.inherited.clear()
 
     def gatherer(self, by_name: Gatherer) -> Gatherer:
-        """A framework gathers by two operations, between which ranks may be lost; this has one."""
+        """Return the ranks of the fault-tolerant job, which gather without a framework."""
         return self._world
 
     def count_alike(self, what: str, run_pending: Callable[[], None]) -> None:
