@@ -27,6 +27,7 @@ from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.tensorflow.averaging import average_gradients, average_number
 from gossip_hvd.tensorflow.host_calls import (
     branch_on_host,
+    branch_on_start,
     call_with_variables_if,
     refuse_strategy_and_xla,
     run_on_host,
@@ -150,6 +151,12 @@ class TensorFlow:
     ) -> dict[int, Any]:
         """Return the tensors of ``trace``, or others; ``is_due`` decides anew in every step."""
         return branch_on_host(is_due, trace, otherwise, numbers)
+
+    def run_if_foreseen(
+        self, key: str, may_be_due: Callable[[], bool], trace: Callable[[], dict[int, Any]]
+    ) -> None:
+        """Run ``trace`` if it may be due; a graph asks at the start of this model's step."""
+        branch_on_start(key, may_be_due, trace)
 
     def shortcut_if(self, key: str, are_equal: Callable[[], bool]) -> Shortcut:
         """Make a shortcut; each step asks ``are_equal`` at its start."""

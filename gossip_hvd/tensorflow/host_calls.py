@@ -110,11 +110,31 @@ def branch_on_host(
     if tf.executing_eagerly():
         return trace() if is_due(*map(float, numbers)) else dict(otherwise)
     (answer,) = _call(lambda *values: np.bool_(is_due(*map(float, values))), numbers, [tf.bool])
+    return _branch(tf.ensure_shape(answer, ()), trace, otherwise)
+
+
+def branch_on_start(
+    key: str, is_due: Callable[[], bool], trace: Callable[[], dict[int, Any]]
+) -> None:
+    """Run ``trace`` if it is due; a graph asks that at the start of the step of this model."""
+    if tf.executing_eagerly():
+        if is_due():
+            trace()
+        return
+    answer = ask_at_start(key, is_due)
+    # A branch that uses variables waits only for their other uses. This stateful operation makes
+    # it wait for the earlier calls of Python too.
+    with tf.device("/cpu:0"), tf.control_dependencies([tf.timestamp()]):
+        answer = answer > 0
+    _branch(answer, trace, {})
+
+
+def _branch(
+    answer: Any, trace: Callable[[], dict[int, Any]], otherwise: Mapping[int, Any]
+) -> dict[int, Any]:
     apart, parts = not_inlined(lambda: _parts_of(trace())), _parts_of(otherwise)
     # A condition needs a result even if ``trace`` has none.
-    results, _ = tf.cond(
-        tf.ensure_shape(answer, ()), lambda: (apart(), answer), lambda: (parts, answer)
-    )
+    results, _ = tf.cond(answer, lambda: (apart(), answer), lambda: (parts, answer))
     return _from_parts(results, otherwise)
 
 

@@ -172,6 +172,11 @@ class Framework(Protocol):
     ) -> dict[int, Any]:
         """Return the tensors of ``trace``, or others; ``is_due(*numbers)`` decides in each step."""
 
+    def run_if_foreseen(
+        self, key: str, may_be_due: Callable[[], bool], trace: Callable[[], dict[int, Any]]
+    ) -> None:
+        """Run ``trace`` if it may be due; a graph asks at the start of this model's step."""
+
     def shortcut_if(self, key: str, are_equal: Callable[[], bool]) -> Shortcut:
         """Make a shortcut; each step of the model with this key asks ``are_equal`` at its start."""
 

@@ -541,9 +541,14 @@ class VariablesTraining:
             framework.call_if(partial(is_repair_due, self.model), self._repair, variables)
             return {}
 
-        framework.run_if(
-            lambda: not self._has_all_reduced or is_repair_due(self.model), gossip_and_repair, {}
-        )
+        framework.run_if_foreseen(self.model.key, self._may_gossip_or_merge, gossip_and_repair)
+
+    def _may_gossip_or_merge(self) -> bool:
+        """Return whether anything may follow the update; the step's round may be still to come."""
+        model = self.model
+        number, may_vote_in = model.engine.reductions, model.engine.replicas.may_vote_in
+        is_near_vote = may_vote_in(number) or may_vote_in(number + 1)
+        return not model.uses_host or is_near_vote or is_repair_due(model)
 
     def _repair(self) -> None:
         repair_replicas(self.model, self.optimizer()._state_to_merge(), self.sampler)
