@@ -1,6 +1,6 @@
 """Times each call and some small steps, by the host library and by gossip_hvd; needs root.
 
-python -m benchmarks.calls                                   # up to an hour on two idle cores
+python -m benchmarks.calls                                   # about half an hour on two idle cores
 python -m benchmarks.calls --only pytorch --ranks 1 --matching step
 python -m benchmarks.calls --save                            # rewrites the table in the manual
 """
@@ -26,7 +26,7 @@ def main() -> str | None:
     parser.add_argument("--only", nargs="+", choices=INTERFACES, default=[*INTERFACES])
     parser.add_argument("--ranks", nargs="+", type=int, choices=RANKS, default=[*RANKS])
     parser.add_argument("--matching", default="", help="a regular expression for the rows' names")
-    parser.add_argument("--turns", type=int, default=5)
+    parser.add_argument("--launches", type=int, default=3)
     parser.add_argument("--save", action="store_true", help="store in benchmarks/results")
     given = parser.parse_args()
     if reason := refusal():
@@ -38,7 +38,7 @@ def main() -> str | None:
         row
         for interface in given.only
         for ranks in given.ranks
-        for row in measure(interface, ranks, given.turns, given.matching)
+        for row in measure(interface, ranks, given.launches, given.matching)
     ]
     print(table(rows))
     if given.save:

@@ -21,19 +21,25 @@ FACTOR, SECONDS = 1.1, 3e-4
 """A row may take so many times the host library's time, or so much more."""
 
 
-def measure(interface: str, ranks: int, turns: int, matching: str) -> list[dict[str, Any]]:
-    """Return the seconds of both libraries in each turn, for the rows whose names match."""
-    bench = Bench(hosts=2, ranks=ranks, rate="10gbit", steps=turns)
+def measure(interface: str, ranks: int, launches: int, matching: str) -> list[dict[str, Any]]:
+    """Return the seconds of both libraries in each launch, for the rows whose names match.
+
+    Times differ more between launches than within one, so only several show the noise.
+    """
+    bench = Bench(hosts=2, ranks=ranks, rate="10gbit", steps=1)
     arguments = "--interface", interface, "--matching", matching
     entries = [
         (bench, Contender(library, "calls", (*arguments, "--library", library)))
         for library in ("horovod", "gossip_hvd")
     ]
-    theirs, ours = (of_ranks[0] for of_ranks in in_turns(entries, timeout=1200))
-    return [
-        {"interface": interface, "ranks": ranks, "name": name, "host": theirs[name], "ours": times}
-        for name, times in ours.items()
-    ]
+    rows: dict[str, dict[str, Any]] = {}
+    for _ in range(launches):
+        theirs, ours = (of_ranks[0] for of_ranks in in_turns(entries, timeout=1200))
+        for name, seconds in ours.items():
+            new = {"interface": interface, "ranks": ranks, "name": name, "host": [], "ours": []}
+            rows.setdefault(name, new)["ours"].append(seconds)
+            rows[name]["host"].append(theirs[name])
+    return [*rows.values()]
 
 
 def _cells(row: dict[str, Any] | None) -> list[str]:

@@ -39,12 +39,14 @@ def calls(hvd: Any) -> Iterator[Row]:
     for kind in ("allreduce", "allgather", "reducescatter"):
         yield Row(f"grouped_{kind} of 200", partial(getattr(hvd, f"grouped_{kind}"), many), 10)
     own = [tf.random.normal([1024, 1024], hvd.rank()) for _ in range(25)]
-    weights = [*map(tf.Variable, own)]
+    weights, received = [*map(tf.Variable, own)], []
 
     def from_rank_0() -> None:
         for variable, values in zip(weights, own, strict=True):
             variable.assign(values)
         hvd.broadcast_variables(weights, 0)
+        # A script calls it once, so no call may use the memory of the one before.
+        received.append([variable.value() for variable in weights])
 
     yield Row("broadcast_variables, 100 MB", from_rank_0, 3)
 

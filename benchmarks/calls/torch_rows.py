@@ -106,8 +106,8 @@ def jobs() -> dict[str, Job]:
         "four passes": Job(stack(nn.BatchNorm1d, 20), rows, sgd, 20, passes=4),
         "a sparse table of 64 MB": lookups(500_000, 40),
         "a transformer layer": Job(encoder, partial(torch.randn, 8, 32, 128), adam, 20),
-        "4 tensors, 128 in a row": Job(tiny(), rows, sgd, 1, steps=128),
-        "a sparse table of 512 MB, 128 in a row": lookups(4_000_000, 1, steps=128),
+        "4 tensors, mean of 128": Job(tiny(), rows, sgd, 1, steps=128),
+        "a sparse table of 512 MB, mean of 128": lookups(4_000_000, 1, steps=128),
     }
 
 
@@ -126,7 +126,7 @@ def row_of(name: str, job: Job, model: nn.Module, optimizer: torch.optim.Optimiz
             backward()
             optimizer.step()
 
-    return Row(f"step, {name}", train, job.repeats, ceil(WARM_STEPS / job.steps))
+    return Row(f"step, {name}", train, job.repeats, ceil(WARM_STEPS / job.steps), job.steps)
 
 
 def steps(hvd: Any, options: dict[str, Any]) -> Iterator[Row]:

@@ -22,7 +22,6 @@ parser = argparse.ArgumentParser(allow_abbrev=False)
 parser.add_argument("--interface")
 parser.add_argument("--library", choices=("horovod", "gossip_hvd"))
 parser.add_argument("--matching", type=re.compile)
-parser.add_argument("--steps", type=int, help="the turns")
 parser.add_argument("--turns", type=Path)
 parser.add_argument("--out", type=Path)
 given, _ = parser.parse_known_args()
@@ -75,7 +74,7 @@ def seconds_of(row: Row) -> float:
         began = time.perf_counter()
         row.call()
         times.append(time.perf_counter() - began)
-    return median(times[1:])
+    return median(times[1:]) / row.steps
 
 
 STARTS = {"pytorch": rows_of_pytorch, "ddp": rows_of_ddp, "tensorflow": rows_of_tensorflow}
@@ -85,11 +84,10 @@ for one in STARTS[given.interface]():
         timed.append(one)
         for _ in range(one.warm_up):
             one.call()
-results: dict[str, list[float]] = {one.name: [] for one in timed}
+results = {}
 for one in timed:
-    for _ in range(given.steps):
-        await_turn(given.turns, RANK)
-        results[one.name].append(seconds_of(one))
+    await_turn(given.turns, RANK)
+    results[one.name] = seconds_of(one)
 (given.out / f"{RANK}.json").write_text(json.dumps(results))
 if given.interface == "ddp" and OPTIONS:
     import_module("gossip_hvd.torch.ddp").shutdown()
