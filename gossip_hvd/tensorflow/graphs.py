@@ -77,3 +77,12 @@ def start_of_backward(gradients: Sequence[Any]) -> list[Any]:
 def not_inlined(trace: Callable[[], Any]) -> Any:
     """Return a branch that is one operation; each step visits all operations of an inlined one."""
     return tf.function(trace, autograph=False, experimental_attributes={"_noinline": True})
+
+
+def stateful_marker() -> Any:
+    """Trace an operation that does nothing, in order with the graph's calls of Python.
+
+    A branch that uses variables is kept in order only with their other uses.
+    """
+    with tf.device("/cpu:0"):
+        return tf.raw_ops.Assert(condition=True, data=[""])

@@ -18,7 +18,7 @@ from tensorflow.python.ops import control_flow_util
 from gossip_hvd.adapter.variables.framework import Action, Compute, Shortcut
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.plan import GRADIENTS
-from gossip_hvd.tensorflow.graphs import not_inlined
+from gossip_hvd.tensorflow.graphs import not_inlined, stateful_marker
 from gossip_hvd.tensorflow.step_start import ask_at_start
 from gossip_hvd.tensorflow.variable_memory import Pack, TensorFlowMemory, native
 
@@ -122,9 +122,7 @@ def branch_on_start(
             trace()
         return
     answer = ask_at_start(key, is_due)
-    # A branch that uses variables waits only for their other uses. This stateful operation makes
-    # it wait for the earlier calls of Python too.
-    with tf.device("/cpu:0"), tf.control_dependencies([tf.timestamp()]):
+    with tf.device("/cpu:0"), tf.control_dependencies([stateful_marker()]):
         answer = answer > 0
     _branch(answer, trace, {})
 

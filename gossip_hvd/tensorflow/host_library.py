@@ -10,6 +10,7 @@ from typing import Any
 
 import horovod.tensorflow as horovod
 import tensorflow as tf
+from tensorflow.python.framework.config import is_op_determinism_enabled
 
 from gossip_hvd.adapter.host_reduction import Devices
 from gossip_hvd.tensorflow.variable_memory import native
@@ -48,4 +49,6 @@ def _time_after(gradients: Sequence[Any]) -> Any:
     tensors = [getattr(gradient, "values", gradient) for gradient in gradients]
     indices = [one.indices for one in gradients if isinstance(one, tf.IndexedSlices)]
     with tf.control_dependencies([*tensors, *indices]), tf.device("/cpu:0"):
+        if is_op_determinism_enabled():  # Then TensorFlow refuses to read its own clock.
+            return tf.ensure_shape(tf.numpy_function(time.time, [], tf.float64, stateful=True), ())
         return tf.timestamp()

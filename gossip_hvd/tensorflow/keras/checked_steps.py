@@ -639,10 +639,8 @@ def _call_if(
             return _call(sampler, function, tensors)
 
     done = tf.cond(due, _not_inlined(call), lambda: tf.constant(False))
-    # A branch that reads variables keeps its order only with their writes. This stateful operation
-    # makes later calls of Python wait for it too.
-    with tf.control_dependencies([done]), tf.device("/cpu:0"):
-        tf.timestamp()
+    with tf.control_dependencies([done]):  # Later calls of Python wait for the branch.
+        import_module("gossip_hvd.tensorflow.graphs").stateful_marker()
 
 
 def _in_xla() -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import ExitStack
 from importlib import import_module
 from unittest import mock
 
@@ -16,7 +17,9 @@ from warned import warned
 from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
+from gossip_hvd.adapter.model import Model
 from gossip_hvd.auto.step_times.round_timer import RoundTimer
+from gossip_hvd.engine.weights.equal_replicas import EqualReplicas
 
 pytestmark = pytest.mark.oldest
 
@@ -230,6 +233,31 @@ def test_two_tapes_in_one_graph_change_in_different_rounds(me: Rank) -> None:
         for number in range(8):
             step(number >= 2)
     np.testing.assert_allclose([one.numpy() for one in variables], [[8] * 3, [6] * 3], rtol=1e-6)
+
+
+@on_ranks([SINGLE])
+def test_a_step_is_timed_and_sampled_in_order_with_op_determinism(me: Rank) -> None:
+    config, sampled = import_module("tensorflow.python.framework.config"), []
+    count_round = Model.reduced
+
+    def late_round(model):
+        time.sleep(0.02)  # What does not wait for the round comes before it.
+        count_round(model)
+
+    with ExitStack() as stack:
+        config.enable_op_determinism()
+        stack.callback(config.disable_op_determinism)
+        stack.enter_context(scripted({0: "host"}))
+        stack.enter_context(warned(me))
+        stack.enter_context(mock.patch.object(Model, "reduced", late_round))
+        run = Run(me)
+        keep = lambda replicas, *_: sampled.append(replicas._rounds.number)  # noqa: E731
+        stack.enter_context(mock.patch.object(EqualReplicas, "keep_sample", keep))
+        with HostRounds(lambda: run.gossip._model.engine) as host:
+            run.train(34)
+    assert host.numbers == [*range(1, 34)]
+    assert sampled == [4, 32]
+    assert run.error < 1e-5
 
 
 @on_ranks([UNEQUAL])
