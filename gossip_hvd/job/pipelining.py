@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from gossip_hvd.buffer import pieces
+from gossip_hvd.errors import StallError
 from gossip_hvd.job.transfers import report_transfer_once
 
 T = TypeVar("T")
@@ -30,18 +31,20 @@ def transfer_in_batches(
     total, done, batches = sum(sizes), 0, [*_batches(sizes)]
     report_transfer_once(what, done, total)
     under_way = deque(begin(items[first], 0) for first in batches[:1])
-    for i, batch in enumerate(batches, 1):
-        if i < len(batches):
-            under_way.append(begin(items[batches[i]], i % 2))
-        try:
+    try:
+        for i, batch in enumerate(batches, 1):
+            if i < len(batches):
+                under_way.append(begin(items[batches[i]], i % 2))
             under_way.popleft()()
-        except Exception:
-            for finish in under_way:  # A second attempt needs the name of this batch.
-                with suppress(Exception):
-                    finish()
-            raise
-        done += sum(sizes[batch])
-        report_transfer_once(what, done, total)
+            done += sum(sizes[batch])
+            report_transfer_once(what, done, total)
+    except StallError:  # The next batch would stall too.
+        raise
+    except Exception:
+        for finish in under_way:  # A second attempt needs the name of this batch.
+            with suppress(Exception):
+                finish()
+        raise
 
 
 def _batches(sizes: Sequence[int]) -> Iterator[slice]:

@@ -3,7 +3,7 @@
 import pytest
 
 from gossip_hvd.buffer import pieces
-from gossip_hvd.errors import OperationError
+from gossip_hvd.errors import OperationError, StallError
 from gossip_hvd.job import pipelining
 
 
@@ -31,18 +31,19 @@ def test_two_batches_are_under_way_and_only_finished_ones_count(monkeypatch, siz
     assert events == expected
 
 
-def test_a_batch_that_fails_leaves_no_other_under_way(monkeypatch):
+@pytest.mark.parametrize(("error", "awaited"), [(OperationError, "ab"), (StallError, "a")])
+def test_after_a_failed_batch_the_next_is_awaited_unless_it_stalls(monkeypatch, error, awaited):
     ended = []
 
     def begin(batch, number):
         def fail():
             ended.append(batch)
-            raise OperationError(batch)
+            raise error(batch)
 
         return fail
 
     monkeypatch.setattr(pieces, "PIECE", 10)
     monkeypatch.setattr(pipelining, "report_transfer_once", lambda *_: None)
-    with pytest.raises(OperationError, match="a"):
+    with pytest.raises(error, match="a"):
         pipelining.transfer_in_batches("abc", [10] * 3, begin, "copying")
-    assert ended == ["a", "b"]
+    assert ended == [*awaited]

@@ -41,10 +41,11 @@ class RowGather:
             process_set: the backend's.
             may_meet_join: see ``Reducers.may_meet_join``.
         """
-        if self._has_repeats or self._gathers % RECOUNT == 0:
-            count, gradient = gradient._nnz(), gradient.coalesce()
-            self._has_repeats = gradient._nnz() < (1 - REPEATED) * count
-        self._gathers += 1
+        if count := gradient._nnz():
+            if self._has_repeats or self._gathers % RECOUNT == 0:
+                gradient = gradient.coalesce()
+                self._has_repeats = gradient._nnz() < (1 - REPEATED) * count
+            self._gathers += 1
         rows = _packed_rows(on_supported_device(gradient))
         if may_meet_join:
             return _handles().begin("allgather", [rows], f"{name}.rows", process_set)

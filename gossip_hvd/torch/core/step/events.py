@@ -199,16 +199,14 @@ class Training:
             self.sampler.sparse_bytes = self.reduction.sparse_bytes
         self._checked.reduced_in_node(self._early.blocked_by if self._early else None)
         self.model.reduced()
-        if self._is_only_counted:
-            iterations.reduced(self.model)
-            return
         if self._script.share_overflow(is_out_of_data=self.shadows.following) and self._early:
             self._early.note_overflow()
         self._checked.reduced()
         self.shadows.pending = self.shadows.leader is not None
         iterations.reduced(self.model)
-        self._script.hand_to_script()
-        self._collectives.backward_ended()
+        if not self._is_only_counted:
+            self._script.hand_to_script()
+            self._collectives.backward_ended()
 
     def before_step(self, closure: Closure | None) -> Closure | None:
         """The optimizer is about to step; returns the closure that it is to call."""
@@ -250,6 +248,7 @@ class Training:
         """The optimizer has stepped."""
         if self._is_only_counted and not self.model.engine.in_step:
             self.reduction.used()
+            self._script.stepped()
             self.projections.call()
             iterations.stepped(self.model)
             self.model.count_step()
