@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from contextlib import ExitStack
 from importlib import import_module
 from unittest import mock
 
@@ -19,7 +18,7 @@ from which_keras import KERAS_2
 import gossip_hvd.keras as hvd
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.auto.step_times.round_timer import RoundTimer
-from gossip_hvd.engine.weights.equal_replicas import EqualReplicas
+from gossip_hvd.engine.weights import equal_replicas
 
 pytestmark = pytest.mark.oldest
 
@@ -236,28 +235,42 @@ def test_two_tapes_in_one_graph_change_in_different_rounds(me: Rank) -> None:
 
 
 @on_ranks([SINGLE])
-def test_a_step_is_timed_and_sampled_in_order_with_op_determinism(me: Rank) -> None:
-    config, sampled = import_module("tensorflow.python.framework.config"), []
-    count_round = Model.reduced
+def test_a_graph_trains_and_is_timed_with_op_determinism(me: Rank) -> None:
+    config = import_module("tensorflow.python.framework.config")
+    config.enable_op_determinism()
+    try:
+        with scripted(TO_AND_FRO), warned(me):
+            run = Run(me)
+            with HostRounds(lambda: run.gossip._model.engine) as host:
+                run.train(8)
+    finally:
+        config.disable_op_determinism()
+    assert host.numbers == [1, 2, 5, 6, 7]
+    assert run.error < 1e-6
+
+
+@on_ranks([SINGLE])
+def test_weights_are_sampled_after_the_round_even_if_the_update_precedes_it(me: Rank) -> None:
+    count_round, sampled = Model.reduced, []
 
     def late_round(model):
-        time.sleep(0.02)  # What does not wait for the round comes before it.
+        time.sleep(0.02)
         count_round(model)
 
-    with ExitStack() as stack:
-        config.enable_op_determinism()
-        stack.callback(config.disable_op_determinism)
-        stack.enter_context(scripted({0: "host"}))
-        stack.enter_context(warned(me))
-        stack.enter_context(mock.patch.object(Model, "reduced", late_round))
-        run = Run(me)
-        keep = lambda replicas, *_: sampled.append(replicas._rounds.number)  # noqa: E731
-        stack.enter_context(mock.patch.object(EqualReplicas, "keep_sample", keep))
-        with HostRounds(lambda: run.gossip._model.engine) as host:
-            run.train(34)
-    assert host.numbers == [*range(1, 34)]
-    assert sampled == [4, 32]
-    assert run.error < 1e-5
+    def keep_sample(replicas, *_):
+        sampled.append(replicas._rounds.number)
+
+    model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(4, kernel_initializer="ones")])
+    rows = np.ones((34, 4), np.float32)
+    with (
+        scripted({0: "host"}),
+        mock.patch.object(equal_replicas, "PERIOD", 2),
+        mock.patch.object(Model, "reduced", late_round),
+        mock.patch.object(equal_replicas.EqualReplicas, "keep_sample", keep_sample),
+    ):
+        model.compile(hvd.DistributedOptimizer(keras.optimizers.Adam(), method="auto"), "mse")
+        model.fit(rows, rows, batch_size=1, verbose=0)
+    assert sampled == [*range(2, 35, 2)]
 
 
 @on_ranks([UNEQUAL])
