@@ -361,7 +361,7 @@ def require_same_variables(
     """
     skipped = set(map(id, unnamed))
     names = ["state" if id(v) in skipped else _path(v) for v in variables]
-    kinds = [(tuple(v.shape), dtype_name(v)) for v in variables]
+    kinds = [(_shape_of(v), dtype_name(v)) for v in variables]
     comparison.require_same_variables(session.current().world, what, names, kinds, **arguments)
 
 
@@ -390,6 +390,13 @@ def without_tables(variables: Iterable[Any]) -> list[Any]:
 
 def _path(variable: Any) -> str:
     return str(getattr(variable, "path", None) or getattr(variable, "name", ""))
+
+
+def _shape_of(variable: Any) -> tuple[int, ...]:
+    """Return the shape of a variable's present values; TensorFlow's may leave theirs open."""
+    if _is_of_tensorflow(variable) and not backend_variable(variable).shape.is_fully_defined():
+        return np.shape(_values(variable))
+    return tuple(variable.shape)
 
 
 def _is_of_tensorflow(variable: Any) -> bool:

@@ -235,6 +235,15 @@ def test_scalar_variables_of_other_dtypes_are_broadcast(me: Rank) -> None:
 
 
 @on_ranks(on(("tensorflow",), [Job(2, "world")]))
+def test_variables_of_an_open_shape_are_compared_by_their_values(me: Rank) -> None:
+    unknown = tf.Variable(tf.fill([2, 3], me.rank), shape=tf.TensorShape(None))
+    hvd.broadcast_variables([unknown], 1)
+    assert unknown.numpy().tolist() == [[1] * 3] * 2
+    with pytest.raises(ConfigError, match=r"variable 0"):
+        hvd.broadcast_variables([tf.Variable(tf.zeros(me.rank + 1), shape=[None])], 0)
+
+
+@on_ranks(on(("tensorflow",), [Job(2, "world")]))
 def test_both_ranks_ask_to_clear_the_cache_before_either_has_joined(me: Rank) -> None:
     operations = session.current().operations
     ask = operations.ask_to_clear_cache
