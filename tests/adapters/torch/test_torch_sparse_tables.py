@@ -129,3 +129,22 @@ def test_a_rank_coalesces_its_rows_while_many_of_them_repeat(me: Rank) -> None:
             gathered.append(len(added.call_args.args[0]))
             run.optimizer.step()
     assert gathered == [2 + 8, 2 + 8, 8 + 8, 8 + 8, 2 + 8]
+
+
+@on_ranks([Job(2, "world")])
+def test_join_gives_all_ranks_the_sparse_momentum_of_the_last(me: Rank) -> None:
+    torch.manual_seed(0)
+    tables = torch.nn.ModuleList(torch.nn.Embedding(20, n, sparse=True) for n in (2, 3))
+    plain = torch.optim.SGD(tables.parameters(), 0.01, momentum=0.9)
+    with scripted({0: "host"}):
+        optimizer = hvd.DistributedOptimizer(plain, method="auto")
+        for step in range(3 + 2 * me.rank):
+            optimizer.zero_grad()
+            sum(table(torch.tensor([step, me.rank])).square().sum() for table in tables).backward()
+            optimizer.step()
+        before = [one["momentum_buffer"].to_dense().tolist() for one in optimizer.state.values()]
+        assert hvd.join() == 1
+    buffers = [optimizer.state[table.weight]["momentum_buffer"] for table in tables]
+    assert [one.to_dense().tolist() for one in buffers] == me.gather(before)[1]
+    rows, of_last = me.gather([(one._indices().tolist(), one.is_coalesced()) for one in buffers])
+    assert rows == of_last

@@ -147,8 +147,8 @@ def test_tensors_without_plain_values_are_refused_with_their_path(me: Rank) -> N
                 hvd.save_checkpoint(path, extra={"a": value})
     model = torch.nn.Linear(2, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    optimizer.state[model.weight]["odd"] = torch.eye(2).to_sparse()
-    with pytest.raises(hvd.ConfigError, match=r"state/state/0/odd is a .*sparse"):
+    optimizer.state[model.weight]["odd"] = torch.empty(2, device="meta")
+    with pytest.raises(hvd.ConfigError, match=r"state/state/0/odd is a .*device meta"):
         hvd.broadcast_optimizer_state(optimizer, 0)
 
 
