@@ -95,7 +95,9 @@ def _end_following(training: VariablesTraining, last: int) -> None:
     model.engine.replicas.suspect()  # A loss scaler may have missed the last steps.
     if model.spans_all_ranks or model.method.needs.replicated:
         training.drain()
-        state = [] if optimizer is None else optimizer._state_to_merge().variables
+        # An optimizer that the script has dropped is collected at different times on the ranks.
+        is_kept = all(gather_values(model.session.world, optimizer is not None, "join"))
+        state = optimizer._state_to_merge().variables if is_kept else []
         copy_from_rank([*training.named.values(), *state], last, "join")
     training.sampler.joined()
 

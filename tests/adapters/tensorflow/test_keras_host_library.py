@@ -17,6 +17,7 @@ from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.adapter.model import Model
+from gossip_hvd.adapter.variables.front import training_of
 from gossip_hvd.auto.step_times.round_timer import RoundTimer
 from gossip_hvd.engine.weights import equal_replicas
 
@@ -212,6 +213,17 @@ def test_ranks_that_have_joined_count_as_zeros(me: Rank) -> None:
     for step in range(max(steps)):
         run.step_control([rank for rank, count in enumerate(steps) if step < count])
     assert run.error < 1e-6
+
+
+@on_ranks([SINGLE])
+def test_join_ends_if_a_dropped_optimizer_is_collected_on_one_rank_only(me: Rank) -> None:
+    with scripted({0: "host"}):
+        dropped = Run(me).train(1)
+        if me.rank == 0:
+            training_of(dropped.gossip).optimizer = lambda: None
+        run = Run(me).train(2 + me.rank)
+        hvd.join()
+    assert run.is_equal_everywhere
 
 
 @on_ranks([UNEQUAL])
