@@ -1,6 +1,6 @@
 """Times each call and some small steps, by the host library and by gossip_hvd; needs root.
 
-python -m benchmarks.calls                                   # about half an hour on two idle cores
+python -m benchmarks.calls                                   # about an hour on two idle cores
 python -m benchmarks.calls --only pytorch --ranks 1 --matching step
 python -m benchmarks.calls --save                            # rewrites the table in the manual
 """
