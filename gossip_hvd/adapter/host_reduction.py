@@ -23,7 +23,7 @@ from gossip_hvd.methods.host_allreduce import HostAllReduce
 
 NCCL_ADVICE = (
     "If NCCL cannot reach the other machines, set NCCL_SOCKET_IFNAME to their common network "
-    "interface, or use method='allreduce', which needs NCCL only inside a machine"
+    "interface"
 )
 
 
@@ -57,18 +57,30 @@ class Devices(NamedTuple):
 
 
 @contextmanager
-def starting_nccl(current: Session) -> Iterator[Facts]:
-    """Within it, NCCL first connects all ranks; yields what to say if that takes long.
+def starting_nccl(current: Session, *, world: bool) -> Iterator[Facts]:
+    """Within it, NCCL first connects all ranks, or a node's; yields what to say if that takes long.
 
     Raises:
         ConfigError: if it fails; names what to type.
     """
+    ranks, whom, advice = current.node_ranks, "the ranks of this node", NCCL_ADVICE
+    if world:
+        ranks, whom = tuple(range(current.world.size)), "all ranks"
+        advice += ", or use method='allreduce', which needs NCCL only inside a machine"
     try:
-        yield current.waits_for(range(current.world.size), f"start NCCL. {NCCL_ADVICE}")
+        yield current.waits_for(ranks, f"start NCCL. {advice}")
     except StallError:
         raise
     except Exception as error:
-        raise ConfigError(f"NCCL could not connect all ranks: {error}. {NCCL_ADVICE}.") from error
+        raise ConfigError(f"NCCL could not connect {whom}: {error}. {advice}.") from error
+
+
+def probe_sizes(model_bytes: int) -> list[int]:
+    """Return the lengths of float32 tensors whose all-reduces make NCCL ready for a model's.
+
+    NCCL chooses an algorithm by a tensor's size, and allocates its buffers at its first use.
+    """
+    return sorted({min(length, model_bytes // 4 + 1) for length in (1, 1 << 18, 1 << 23)})
 
 
 class HostReduction:

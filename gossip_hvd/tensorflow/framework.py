@@ -9,7 +9,7 @@ import horovod.tensorflow as horovod
 import tensorflow as tf
 
 from gossip_hvd.adapter.checks.checks import Checks
-from gossip_hvd.adapter.host_reduction import Devices
+from gossip_hvd.adapter.host_reduction import Devices, probe_sizes
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.variables.framework import (
     ABSENT,
@@ -24,6 +24,7 @@ from gossip_hvd.adapter.variables.overlap import BucketSource
 from gossip_hvd.adapter.variables.packing import Pack
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Memory
+from gossip_hvd.failures.waits import Facts, waiting
 from gossip_hvd.tensorflow.averaging import average_gradients, average_number
 from gossip_hvd.tensorflow.host_calls import (
     branch_on_host,
@@ -116,10 +117,15 @@ class TensorFlow:
         """Where these variables are."""
         return devices_of(variables)
 
-    def start_nccl(self, variables: Sequence[Any], name: str) -> None:
-        """Reduce one number over all ranks on a GPU, now."""
-        with tf.init_scope(), tf.device("/gpu:0"):
-            horovod.allreduce(tf.zeros(1), name=name, ignore_name_scope=True).numpy()
+    def start_nccl(self, variables: Sequence[Any], ranks: Any, name: str, facts: Facts) -> None:
+        """Let NCCL connect these ranks on a GPU, now."""
+        nbytes = sum(
+            (one.shape.num_elements() or 0) * one.dtype.size for one in map(native, variables)
+        )
+        how = {"op": horovod.Sum, "process_set": ranks, "ignore_name_scope": True}
+        with tf.init_scope(), tf.device("/gpu:0"), waiting(facts):
+            for size in probe_sizes(nbytes):
+                horovod.allreduce(tf.zeros(size), name=f"{name}_{size}", **how).numpy()
 
     def average_number(self, number: Any, how: NodeAverage) -> Any:
         """One number averaged over the node."""

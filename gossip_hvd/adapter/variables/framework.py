@@ -14,6 +14,7 @@ from gossip_hvd.adapter.variables.overlap import BucketSource, UpdateRule
 from gossip_hvd.adapter.variables.packing import Pack
 from gossip_hvd.buffer.layout import Field
 from gossip_hvd.buffer.memory import Memory
+from gossip_hvd.failures.waits import Facts
 
 Action = Callable[..., None]
 """A function that runs between two parts of a training step; it is given some tensors' values."""
@@ -144,8 +145,11 @@ class Framework(Protocol):
     def devices(self, variables: Sequence[Any]) -> Devices:
         """Where these variables are."""
 
-    def start_nccl(self, variables: Sequence[Any], name: str) -> None:
-        """Reduce one number over all ranks on these variables' GPU, now; all ranks must call."""
+    def start_nccl(self, variables: Sequence[Any], ranks: Any, name: str, facts: Facts) -> None:
+        """Let NCCL connect Horovod's set ``ranks`` on these variables' GPU now; all of it calls.
+
+        The operations get this name, and the watchdog says ``facts`` if they take long.
+        """
 
     def average_number(self, number: Any, how: NodeAverage) -> Any:
         """One number averaged over the node."""

@@ -48,7 +48,6 @@ from gossip_hvd.buffer.blocks import BlockFinder, Segments, layout_of
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.errors import ConfigError, OrderError
-from gossip_hvd.failures.waits import waiting
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.job.context import Session
@@ -186,15 +185,19 @@ class VariablesTraining:
         ranks = current.host_ranks.get(self.framework.name)
         if ranks is None or not model.options.is_auto_method:
             return
-        devices = self.framework.devices(variables)
-        if not devices.fit_all_ranks(current):
+        if not self.framework.devices(variables).fit_all_ranks(current):
             return
-        if devices.gpus:
-            with starting_nccl(current) as facts, waiting(facts):
-                self.framework.start_nccl(variables, f"{self.how.prefix}_start")
         is_wide = any(one.itemsize > 2 for one in layout.fields)
         model.host.connect(ranks, offers_fp16=is_wide and not self._compresses)
         self.how = self._completed(self._given)
+
+    def _start_nccl(self, variables: Sequence[Any]) -> None:
+        """Let NCCL connect every set of ranks that may average these variables' gradients."""
+        model, name = self.model, f"{self.how.prefix}_start"
+        for ranks, world in ((model.host.all_ranks, True), (self.how.process_set, model.delegated)):
+            if ranks is not None and self.framework.devices(variables).gpus:
+                with starting_nccl(model.session, world=world) as facts:
+                    self.framework.start_nccl(variables, ranks, name, facts)
 
     @property
     def begun(self) -> bool:
@@ -321,6 +324,7 @@ class VariablesTraining:
             tensors.setdefault(slot, [found.get(self.framework.key(v)) for v in ordered])
         if not self.begun:
             self._connect_host(layout, ordered)
+            self._start_nccl(ordered)
         self._memory = self.framework.memory(layout, tensors)
         self.named = dict(list(by_name.items())[: len(named)])
         fields = [self.framework.field(name, v) for name, v in self.named.items()]

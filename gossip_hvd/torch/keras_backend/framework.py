@@ -23,11 +23,12 @@ from gossip_hvd.adapter.variables.overlap import BucketSource
 from gossip_hvd.adapter.variables.packing import Pack
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Memory
+from gossip_hvd.failures.waits import Facts
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, field_of
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.profiler import connect_profiler
-from gossip_hvd.torch.core.reduction.host_library import HostWait, devices_of
+from gossip_hvd.torch.core.reduction.host_library import HostWait, devices_of, start_nccl
 from gossip_hvd.torch.keras_backend.average import PendingAverage, native
 from gossip_hvd.torch.keras_backend.overlap import HookOverlap
 from gossip_hvd.torch.keras_backend.transfers import HostTransfers, Pair
@@ -155,11 +156,9 @@ class Torch:
         """Return where these variables are."""
         return devices_of([*map(native, variables)])
 
-    def start_nccl(self, variables: Sequence[Any], name: str) -> None:
-        """Reduce one number over all ranks on these variables' GPU."""
-        torch.cuda.empty_cache()  # NCCL allocates outside PyTorch's cache.
-        device = next(tensor.device for tensor in map(native, variables) if tensor.is_cuda)
-        horovod.allreduce(torch.zeros(1, device=device), name=name)
+    def start_nccl(self, variables: Sequence[Any], ranks: Any, name: str, facts: Facts) -> None:
+        """Let NCCL connect these ranks on these variables' GPU, now."""
+        start_nccl([*map(native, variables)], ranks, name, facts)
 
     def average_number(self, number: Any, how: NodeAverage) -> Any:
         """Average one number over the node."""

@@ -16,10 +16,12 @@ from warned import warned
 from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
+from gossip_hvd.adapter.host_reduction import Devices
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.variables.front import training_of
 from gossip_hvd.auto.step_times.round_timer import RoundTimer
 from gossip_hvd.engine.weights import equal_replicas
+from gossip_hvd.tensorflow.keras.backend import framework
 
 pytestmark = pytest.mark.oldest
 
@@ -113,6 +115,20 @@ def test_one_step_function_trains_as_one_process(me: Rank) -> None:
     assert run.gossip._model.engine.record.bytes_sent - sent < 1000
     assert run.error < 1e-6
     assert run.is_equal_everywhere
+
+
+@on_ranks([UNEQUAL, *ON_TORCH])
+def test_nccl_connects_every_set_before_the_first_average(me: Rank) -> None:
+    kind, node = type(framework()), [[0, 1]] * (me.rank < 2)
+    devices = Devices(["cuda"], [], [f"the GPU of rank {me.rank}"])
+    for method, expected in (("auto", [[0, 1, 2], *node]), ("crossover", node)):
+        with (
+            mock.patch.object(kind, "devices", return_value=devices),
+            mock.patch.object(kind, "start_nccl", wraps=framework().start_nccl) as start,
+            warned(me),
+        ):
+            Run(me, method=method).train(1)
+        assert [call.args[1].ranks for call in start.call_args_list] == expected
 
 
 @on_ranks([SINGLE])

@@ -13,6 +13,7 @@ import horovod.torch as horovod
 import pytest
 import torch
 from horovod.common.exceptions import HorovodInternalError
+from pretended_nccl import pretended_nccl
 from rank import Rank
 from ranks import Job, on_ranks
 from scripted import scripted
@@ -26,9 +27,9 @@ from gossip_hvd.auto.sampling.windows import StepTimer
 from gossip_hvd.auto.step_times.round_timer import RoundTimer
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.errors import ConfigError, NotFiniteError
+from gossip_hvd.failures.waits import current_waits, facts_of
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.device import cuda
-from gossip_hvd.torch.core.reduction import host_library
 from gossip_hvd.torch.core.reduction.host_library import HostWait
 
 pytestmark = pytest.mark.large_model
@@ -346,17 +347,41 @@ def test_on_a_gpu_each_step_has_its_own_wait_and_only_a_review_blocks_the_host(m
     assert (steps.timed, steps.compute, steps.step) == pytest.approx((2, 1.0, 1.15))
 
 
+@on_ranks([Job(2), UNEQUAL, Job(3, "node", 2)])
+def test_nccl_connects_every_set_when_the_optimizer_is_wrapped(me: Rank) -> None:
+    """The all-reduces have the sizes of a number and of the model, since algorithms differ."""
+    node = [tuple(range(2))] * (len(me.nodes[me.node]) > 1)
+    world = [tuple(range(me.size))] * (session.current().scope == "world")
+    for method, expected in (("auto", world + node), ("crossover", node)):
+        with (
+            pretended_nccl(),
+            mock.patch.object(horovod, "allreduce_async_", wraps=horovod.allreduce_async_) as sums,
+            mock.patch.object(horovod, "broadcast_async_", wraps=horovod.broadcast_async_) as sent,
+        ):
+            run = Run(me, method=method)
+        sizes = [(1, len(run.weights) + 1), (1,)]
+        for spy, lengths in zip((sums, sent), sizes, strict=True):
+            found = [(tuple(how["process_set"].ranks), len(x)) for (x,), how in spy.call_args_list]
+            assert found == [(ranks, length) for ranks in expected for length in lengths]
+        run.train(1)
+
+
 @on_ranks([Job(2)])
-def test_nccl_starts_when_the_optimizer_is_wrapped_and_its_failure_names_a_remedy(me: Rank) -> None:
-    start_nccl, cpu = host_library._start_nccl, torch.device("cpu")
-    model = Run(me).gossip._model
-    start_nccl(model, model.host.all_ranks, cpu)
-    failure = HorovodInternalError("ncclCommInitRank failed: unhandled system error")
+def test_the_start_of_nccl_is_watched_and_its_failure_names_a_remedy(me: Rank) -> None:
+    """``torch.distributed`` connects inside the call, and hangs there on a wrong interface."""
+    awaited = []
+
+    def connect(*args, **how):
+        awaited.extend(f"{facts_of(wait)}" for wait in current_waits())
+        raise HorovodInternalError("ncclCommInitRank failed: unhandled system error")
+
     with (
-        mock.patch.object(horovod, "allreduce_async_", side_effect=failure),
+        pretended_nccl(),
+        mock.patch.object(horovod, "allreduce_async_", connect),
         pytest.raises(ConfigError, match=r"unhandled system error.*NCCL_SOCKET_IFNAME"),
     ):
-        start_nccl(model, model.host.all_ranks, cpu)
+        Run(me)
+    assert any("NCCL_SOCKET_IFNAME" in text for text in awaited)
 
 
 @on_ranks([Job(2)], bare=True)

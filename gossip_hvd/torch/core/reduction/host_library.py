@@ -4,21 +4,25 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from functools import partial
+from itertools import product
 from typing import Any
 
 import torch
 
-from gossip_hvd.adapter.host_reduction import Devices, starting_nccl
+from gossip_hvd.adapter.host_reduction import Devices, probe_sizes, starting_nccl
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.buffer.device import DeviceStep, Event
+from gossip_hvd.failures.waits import Facts, waiting
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.operations.backend import horovod, watched
+from gossip_hvd.torch.core.operations.dtensors import is_dtensor
 
 
 def connect_host(
     model: Model, parameters: Sequence[torch.Tensor], op: Any, *, compresses: bool
 ) -> None:
-    """Tell a new model whether the host library can serve it; all ranks must call.
+    """Tell a new model whether the host library can serve it, and start NCCL; all ranks call.
 
     Args:
         model: it has no engine yet.
@@ -26,23 +30,43 @@ def connect_host(
         op: Horovod's; Adasum over all ranks would be another algorithm than over a node.
         compresses: whether the script has asked for a compression.
     """
-    ranks = model.session.host_ranks.get("torch")
-    if ranks is None or model.sharded or not model.options.is_auto_method:
-        return
-    devices = devices_of(parameters)
-    if op in (horovod.Average, horovod.Sum) and devices.fit_all_ranks(model.session):
-        if devices.gpus:
-            _start_nccl(model, ranks.process_set, next(p.device for p in parameters if p.is_cuda))
+    current = model.session
+    ranks = current.host_ranks.get("torch")
+    is_wanted = model.options.is_auto_method and op in (horovod.Average, horovod.Sum)
+    if ranks and is_wanted and not model.sharded and devices_of(parameters).fit_all_ranks(current):
         has_wide_gradients = any(map(is_wider_than_fp16, parameters))
         model.host.connect(ranks, offers_fp16=has_wide_gradients and not compresses)
+    everyone = horovod.global_process_set if model.delegated else model.host.all_ranks
+    node = None if model.delegated else current.process_sets["torch"]
+    for process_set, tensors in (
+        (everyone, parameters),
+        (node, [p for p in parameters if not is_dtensor(p)]),
+        (current.shard_set, [*filter(is_dtensor, parameters)]),
+    ):
+        if process_set is not None and devices_of(tensors).gpus:
+            with starting_nccl(current, world=process_set is everyone) as facts:
+                start_nccl(tensors, process_set, f"{model.key}.start", facts)
 
 
-def _start_nccl(model: Model, all_ranks: Any, device: torch.device) -> None:
-    """Let NCCL connect all ranks now, and not when the first backward pass has filled the GPU."""
+def start_nccl(tensors: Sequence[torch.Tensor], process_set: Any, name: str, facts: Facts) -> None:
+    """Let NCCL connect a set of ranks now, and not when a backward pass has filled their GPUs.
+
+    Args:
+        tensors: whose gradients the set will average; each of their GPUs gets a communicator.
+        process_set: the host library's; all its ranks must call.
+        name: of the operations.
+        facts: what the watchdog says if they take long.
+    """
     torch.cuda.empty_cache()  # NCCL allocates outside PyTorch's cache.
-    with starting_nccl(model.session) as facts:
-        how = {"name": f"{model.key}.start", "op": horovod.Sum, "process_set": all_ranks}
-        watched(horovod.allreduce_async_(torch.zeros(1, device=device), **how), lambda: facts)
+    sizes = probe_sizes(sum(one.numel() * one.element_size() for one in tensors))
+    probes = [(size, partial(horovod.allreduce_async_, op=horovod.Sum)) for size in sizes]
+    probes.append((1, partial(horovod.broadcast_async_, root_rank=process_set.ranks[0])))
+    gpus = filter(cuda.name_of, dict.fromkeys(one.device for one in tensors))
+    for i, (device, (size, begin)) in enumerate(product(gpus, probes)):
+        zeros = torch.zeros(size, dtype=torch.float32, device=device)
+        with waiting(facts):  # ``torch.distributed`` connects before it returns a handle.
+            handle = begin(zeros, name=f"{name}.{i}", process_set=process_set)
+        watched(handle, lambda: facts)
 
 
 def is_wider_than_fp16(tensor: torch.Tensor) -> bool:
