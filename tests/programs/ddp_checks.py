@@ -12,12 +12,14 @@ import logging.handlers
 import os
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import torch
 import torch.distributed as dist
+from pretended_nccl import pretended_nccl
 from scripted import scripted
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import (
     fp16_compress_hook,
@@ -211,6 +213,22 @@ def auto_with_the_host_library_is_ddp() -> None:
         model.register_comm_hook(None, hook)
         with refused("communication hook"):
             ddp.attach(model, optimizer, method="auto")
+
+
+@check
+def nccl_waits_for_sync_batch_norm_if_ranks_may_differ() -> None:
+    for unused in (False, True):
+        wrap = partial(DistributedDataParallel, find_unused_parameters=unused)
+        model, optimizer = made(wrap, width=1100)
+        model.module.add_module("synced", torch.nn.SyncBatchNorm(1, affine=False))  # never called
+        begun: list[bool] = []
+        with pretended_nccl(), scripted({0: "host"}):
+            reduction = ddp.attach(model, optimizer, method="auto")._training.reduction
+            train(model, optimizer, range(2))
+            with mock.patch.object(reduction, "_begin", wraps=reduction._begin) as sums:
+                model.module.first.bias.register_hook(lambda _, to=begun: to.append(sums.called))
+                train(model, optimizer, range(1))
+        assert begun == [not unused], (unused, begun)
 
 
 @check

@@ -157,6 +157,9 @@ def attach(
     how = reduction, method, segments, weight_copies, options
     gossip = distribute(Attached, optimizer, named, offered, *how)
     gossip._follow(whole, followers)
+    # A gradient that only some ranks compute begins its reduction at different points of backward.
+    if unused and any(isinstance(one, torch.nn.SyncBatchNorm) for one in whole.modules()):
+        gossip._training.reduction.beside_collectives = True
     if current.own_job:
         gossip._check_data([p for _, p in named], optimizer)
         gossip._check_start(first)

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.slow
 CHECKS = ROOT / "tests" / "programs" / "ddp_checks.py"
 HABITS = ("allreduce_is_ddp", "loops_are_ddp", "nodes_differ_until_the_average")
 AUTO = "auto_with_the_host_library_is_ddp"
+ONE_ORDER = "nccl_waits_for_sync_batch_norm_if_ranks_may_differ"
 WITHOUT_MPI = {"GOSSIP_TESTS_HIDDEN": " ".join((*HIDDEN, "horovod", "mpi4py"))}
 
 
@@ -46,7 +47,7 @@ def test_nodes_of_one_rank_have_the_bits_of_horovod(tmp_path: Path) -> None:
 
 
 def test_three_nodes_train_as_ddp_and_differ_until_they_are_averaged(tmp_path: Path) -> None:
-    names = "allreduce_is_ddp", "nodes_differ_until_the_average", AUTO
+    names = "allreduce_is_ddp", "nodes_differ_until_the_average", AUTO, ONE_ORDER
     checked(tmp_path, "torchrun", 3, *names, "clipped_short_steps_are_ddp", NODE_SIZE="1")
 
 

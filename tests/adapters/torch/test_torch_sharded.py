@@ -13,6 +13,7 @@ import pytest
 import torch
 from gpu.stand_in import a_card
 from installed import has, needs
+from pretended_nccl import pretended_nccl
 from rank import Rank
 from ranks import Job, on_ranks
 from slow_link import slow_link
@@ -537,3 +538,16 @@ def test_lr_correction_measures_one_factor_from_the_shards(me: Rank) -> None:
     assert me.gather(factor) == [factor] * 4
     assert 1.05 < factor < 1.42
     assert run.optimizer.param_groups[0]["lr"] == 1e-3
+
+
+@fsdp2
+@on_ranks(NODES)
+def test_horovods_nccl_waits_for_the_collectives_of_backward(me: Rank) -> None:
+    """Horovod's thread would launch at any time, so ranks could differ in the order of launches."""
+    run = Run(tensor_parallel, reader=me.node, method="crossover").train(1)
+    reduction = run.gossip._training.reduction
+    for library, kinds in ((contextlib.nullcontext(), {True, False}), (pretended_nccl(), {True})):
+        spy = mock.patch.object(reduction, "_launch_early", wraps=reduction._launch_early)
+        with library, spy as in_backward:
+            run.train(1)
+        assert {call.args[0].sharded for call in in_backward.call_args_list} == kinds

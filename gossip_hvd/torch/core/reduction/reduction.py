@@ -52,7 +52,7 @@ from gossip_hvd.torch.core.reduction.gradients import (
     bundles_of,
     gradients_of,
 )
-from gossip_hvd.torch.core.reduction.host_library import HostWait, is_wider_than_fp16
+from gossip_hvd.torch.core.reduction.host_library import HostWait, devices_of, is_wider_than_fp16
 from gossip_hvd.torch.core.reduction.reducers import Reducers, ReductionOptions
 
 NATIVE = {torch.float16, torch.float32, torch.float64}
@@ -114,6 +114,8 @@ class NodeReduction:
         hooked: by parameter, the handle of the hook that reduces its gradient.
         weighing: by parameter, the handle of the hook that scales its gradient.
         is_private: whether Opacus trains the parameters, so that only a step reduces gradients.
+        beside_collectives: whether backward runs collectives of its own, which ranks may not
+            order alike with ours. NCCL can deadlock on that, so it then reduces after backward.
     """
 
     def __init__(
@@ -152,6 +154,7 @@ class NodeReduction:
         self._begun = False  # whether the listener knows of this reduction
         self._ending: Callable[[], object | None] = lambda: None
         self._ends_last = reducers.sharded  # whether PyTorch ends a reduction of its own before
+        self.beside_collectives = reducers.sharded
         self.hook_new()
         reducers.weight.hooked.add(self)
 
@@ -351,6 +354,9 @@ class NodeReduction:
         if bundle.sharded and (self._reducers.shard_set or self._reducers.scales()):
             return False  # FSDP may add to it again after it has been weighed or sent.
         if bundle.launched or bundle.ready & self._unknown:
+            return False
+        first = bundle.members[0][1]
+        if self.beside_collectives and self._set_of(first) and devices_of([first]).gpus:
             return False
         # A later hook of the program may read or change the gradient.
         return not compat.with_later_hooks(bundle.members, self.hooked)
