@@ -99,9 +99,13 @@ class HostReduction:
         self._library: HostLibrary | None = None
         self._is_agreed = False
 
-    def connect(self, ranks: HostRanks, *, offers_fp16: bool) -> None:
-        """Say that the library can average this model's gradients; all ranks must call."""
-        self.all_ranks, self._library = ranks.process_set, HostLibrary(ranks.library, offers_fp16)
+    def connect(self, ranks: HostRanks, *, offers_fp16: bool, widening: float) -> None:
+        """Say that the library can average this model's gradients; all ranks must call.
+
+        ``HostLibrary`` describes the last two arguments.
+        """
+        self.all_ranks = ranks.process_set
+        self._library = HostLibrary(ranks.library, offers_fp16, widening)
 
     @property
     def offers_fp16(self) -> bool:
@@ -123,9 +127,10 @@ class HostReduction:
 
     def count_bytes(self, engine: Engine, *, compresses: bool) -> None:
         """Count the reduction under way as a ring of the nodes, since no library reports bytes."""
-        if self.current is None:
+        if self.current is None or self._library is None:
             return
-        nbytes, nodes = engine.layout.nbytes, len(engine.cluster.nodes)
+        nbytes = round(self._library.widening * engine.layout.nbytes)
+        nodes = len(engine.cluster.nodes)
         if self.current.fp16 or compresses:
             nbytes = sum(min(one.nbytes, 2 * one.size) for one in engine.layout.fields)
         self.bytes_sent += 2 * (nodes - 1) * nbytes // (nodes * len(engine.node_ranks))

@@ -37,10 +37,13 @@ class HostLibrary(NamedTuple):
     Attributes:
         name: as the job prints it: ``"Horovod"`` or ``"torch.distributed"``.
         offers_fp16: whether it can send fewer bytes in fp16 than with the script's arguments.
+        widening: the bytes of the gradients as it sends them uncompressed, over those in memory.
+            Horovod has no bfloat16, and takes float32 in its place.
     """
 
     name: str
     offers_fp16: bool = True
+    widening: float = 1.0
 
 
 class ExchangeConfig(NamedTuple):

@@ -260,6 +260,7 @@ class Tuner(FixedOptions):
             gossip_overlaps=auto is None or auto.gossip_overlaps,
             compresses=ctx.fp16,
             drift_correction=ctx.drift_correction,
+            host_widening=self._host.widening if auto and self._host else 1.0,
         )
         if not method.needs.replicated:
             return model

@@ -187,8 +187,10 @@ class VariablesTraining:
             return
         if not self.framework.devices(variables).fit_all_ranks(current):
             return
-        is_wide = any(one.itemsize > 2 for one in layout.fields)
-        model.host.connect(ranks, offers_fp16=is_wide and not self._compresses)
+        added = sum(one.nbytes for one in layout.fields if one.dtype == "bfloat16")  # as float32
+        is_wide = added > 0 or any(one.itemsize > 2 for one in layout.fields)
+        widening = 1 + added / max(1, layout.nbytes)
+        model.host.connect(ranks, offers_fp16=is_wide and not self._compresses, widening=widening)
         self.how = self._completed(self._given)
 
     def _start_nccl(self, variables: Sequence[Any]) -> None:

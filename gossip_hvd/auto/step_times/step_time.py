@@ -81,6 +81,7 @@ class StepModel(NamedTuple):
         gossip_overlaps: whether gossip can send during backward, as an all-reduce can.
         compresses: whether the script asks for its gradients to travel in fp16.
         drift_correction: the rules that the job's gossip has.
+        host_widening: the bits that the host library sends uncompressed, over ``bits``.
     """
 
     compute: float = 0.0
@@ -100,6 +101,7 @@ class StepModel(NamedTuple):
     compresses: bool = False
     drift_correction: DriftCorrection = DriftCorrection()
     is_default: bool = False
+    host_widening: float = 1.0
 
     def step(self, config: ExchangeConfig) -> float:
         """Return the seconds of a step with these options."""
@@ -142,10 +144,11 @@ class StepModel(NamedTuple):
     def bits_with(self, config: ExchangeConfig) -> float:
         """Return the bits that a node sends for each weight in a round with these options."""
         if all_reduce := config.all_reduce:
-            bits = HALF if self.compresses or config.method == HOST_FP16 else self.bits
+            whole = self.bits * (self.host_widening if config.is_host else 1)
+            bits = HALF if self.compresses or config.method == HOST_FP16 else whole
             if isinstance(all_reduce, RoundedAllReduce):
                 bits = all_reduce.bits_per_value
-            return 2 * (self.nodes - 1) / self.nodes * min(self.bits, bits)
+            return 2 * (self.nodes - 1) / self.nodes * min(whole, bits)
         name = config.weights_dtype
         return min(self.bits, CODECS[name].bits) if name else self.bits
 

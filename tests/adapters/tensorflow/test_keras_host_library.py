@@ -19,6 +19,7 @@ import gossip_hvd.keras as hvd
 from gossip_hvd.adapter.host_reduction import Devices
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.variables.front import training_of
+from gossip_hvd.auto.candidates import HostLibrary
 from gossip_hvd.auto.step_times.round_timer import RoundTimer
 from gossip_hvd.engine.weights import equal_replicas
 from gossip_hvd.tensorflow.keras.backend import framework
@@ -129,6 +130,18 @@ def test_nccl_connects_every_set_before_the_first_average(me: Rank) -> None:
         ):
             Run(me, method=method).train(1)
         assert [call.args[1].ranks for call in start.call_args_list] == expected
+
+
+@on_ranks([UNEQUAL, *ON_TORCH])
+def test_bfloat16_counts_as_the_float32_that_horovod_sends_and_may_go_in_fp16(me: Rank) -> None:
+    layer = keras.layers.Dense(64, use_bias=False, kernel_initializer="zeros", dtype="bfloat16")
+    model = keras.Sequential([keras.Input((64,)), layer])
+    with scripted({0: "host", 1: "host-fp16"}), warned(me):
+        optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(1.0), method="auto")
+        model.compile(optimizer, "mae")
+        model.fit(np.ones((3, 64)), np.full((3, 64), 100.0), batch_size=1, verbose=0)
+    assert optimizer.gossip._model.host.library() == HostLibrary("Horovod", True, widening=2.0)
+    assert np.allclose(model.get_weights()[0].astype(np.float32), 3 / 64)
 
 
 @on_ranks([SINGLE])

@@ -25,6 +25,7 @@ from gossip_hvd.auto import policy
 from gossip_hvd.auto.candidates import HostLibrary
 from gossip_hvd.auto.sampling.windows import StepTimer
 from gossip_hvd.auto.step_times.round_timer import RoundTimer
+from gossip_hvd.auto.tuner import tuner_of
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.errors import ConfigError, NotFiniteError
 from gossip_hvd.failures.waits import current_waits, facts_of
@@ -127,6 +128,25 @@ def test_the_bytes_that_the_job_counts_include_those_of_horovod(me: Rank) -> Non
     with scripted({0: "host", 2: "host-fp16"}):
         run = Run(me).train(3)
     assert run.gossip.bytes_sent == 2.5 * run.gossip.layout.nbytes
+
+
+@on_ranks([Job(2)])
+def test_bfloat16_counts_as_the_float32_that_horovod_sends_and_may_go_in_fp16(me: Rank) -> None:
+    sizes = torch.tensor([0.5, 2.0**40, 2.0**-40], dtype=torch.bfloat16)  # fp16 holds the first.
+    parameters = [torch.nn.Parameter(sizes.new_zeros(1024)) for _ in sizes]
+    optimizer = torch.optim.SGD(parameters, 0.0)
+    with scripted({0: "host", 2: "host-fp16"}):
+        gossip = hvd.DistributedOptimizer(optimizer, method="auto").gossip
+        for _ in range(3):
+            optimizer.zero_grad()
+            loss = sum((p * size).sum() for p, size in zip(parameters, sizes, strict=True))
+            (loss * (1 + me.rank)).backward()
+            assert torch.equal(torch.stack([p.grad[0] for p in parameters]), 1.5 * sizes)
+            optimizer.step()
+    assert gossip.bytes_sent == 3 * 1024 * (4 + 4 + 2)
+    tuner = tuner_of(gossip._model.engine)
+    bits = {one.method: tuner.job_model().bits_with(one) for one in tuner.state.candidates}
+    assert (bits["host"], bits["host-fp16"]) == (32, 16)
 
 
 @on_ranks([Job(2)])

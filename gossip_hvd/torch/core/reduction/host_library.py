@@ -17,6 +17,7 @@ from gossip_hvd.failures.waits import Facts, waiting
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.operations.backend import horovod, watched
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor
+from gossip_hvd.torch.core.operations.pieces import size_of
 
 
 def connect_host(
@@ -34,8 +35,10 @@ def connect_host(
     ranks = current.host_ranks.get("torch")
     is_wanted = model.options.is_auto_method and op in (horovod.Average, horovod.Sum)
     if ranks and is_wanted and not model.sharded and devices_of(parameters).fit_all_ranks(current):
-        has_wide_gradients = any(map(is_wider_than_fp16, parameters))
-        model.host.connect(ranks, offers_fp16=has_wide_gradients and not compresses)
+        offers_fp16 = any(map(is_wider_than_fp16, parameters)) and not compresses
+        added = sum(map(size_of, filter(is_widened, parameters)))
+        widening = 1 + added / max(1, sum(map(size_of, parameters)))
+        model.host.connect(ranks, offers_fp16=offers_fp16, widening=widening)
     everyone = horovod.global_process_set if model.delegated else model.host.all_ranks
     node = None if model.delegated else current.process_sets["torch"]
     for process_set, tensors in (
@@ -58,7 +61,7 @@ def start_nccl(tensors: Sequence[torch.Tensor], process_set: Any, name: str, fac
         facts: what the watchdog says if they take long.
     """
     torch.cuda.empty_cache()  # NCCL allocates outside PyTorch's cache.
-    sizes = probe_sizes(sum(one.numel() * one.element_size() for one in tensors))
+    sizes = probe_sizes(sum(map(size_of, tensors)))
     probes = [(size, partial(horovod.allreduce_async_, op=horovod.Sum)) for size in sizes]
     probes.append((1, partial(horovod.broadcast_async_, root_rank=process_set.ranks[0])))
     gpus = filter(cuda.name_of, dict.fromkeys(one.device for one in tensors))
@@ -69,9 +72,17 @@ def start_nccl(tensors: Sequence[torch.Tensor], process_set: Any, name: str, fac
         watched(handle, lambda: facts)
 
 
+def is_widened(tensor: torch.Tensor) -> bool:
+    """Return whether it is in bfloat16, and the host library can only sum it as float32."""
+    if tensor.dtype != torch.bfloat16:
+        return False
+    return not (hasattr(horovod, "sums_bfloat16") and horovod.sums_bfloat16(tensor))
+
+
 def is_wider_than_fp16(tensor: torch.Tensor) -> bool:
-    """Return whether its numbers have 32 bits or more."""
-    return tensor.dtype in (torch.float32, torch.float64, torch.complex64, torch.complex128)
+    """Return whether its numbers travel in 32 bits or more, unless they are compressed."""
+    wide = (torch.float32, torch.float64, torch.complex64, torch.complex128)
+    return tensor.dtype in wide or is_widened(tensor)
 
 
 def devices_of(parameters: Sequence[torch.Tensor]) -> Devices:
