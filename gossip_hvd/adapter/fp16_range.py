@@ -12,14 +12,15 @@ LARGEST, SMALLEST = 65504.0, 2.0**-24
 """The range of float16."""
 
 
-def leaves_fp16(peaks: Any, ranks: int, predivide: float) -> Any:
+def leaves_fp16(peaks: Any, ranks: int, predivide: float, *, divides_first: bool = False) -> Any:
     """Return for each peak whether it does; NaN stays NaN in fp16, and so counts as fitting.
 
     Args:
         peaks: the largest magnitude of each of this rank's gradients, as a tensor or an array.
         ranks: whose gradients are summed, perhaps after a division by their number.
         predivide: Horovod's ``gradient_predivide_factor``.
+        divides_first: whether that division is certain, so that no sum exceeds its largest term.
     """
     least = 4 * ranks * SMALLEST * max(1.0, predivide)
-    most = LARGEST / (2 * ranks) * min(1.0, predivide)
+    most = LARGEST / (2 if divides_first else 2 * ranks) * min(1.0, predivide)
     return (peaks > most) | ((peaks > 0) & (peaks < least))

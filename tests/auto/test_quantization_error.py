@@ -89,6 +89,11 @@ def test_the_range_of_fp16(sizes, is_linear, words):
     assert bool(found) == bool(words)
 
 
+def test_scaled_gradients_fit_fp16_on_many_ranks_if_these_divide_first():
+    assert "may overflow" in why_not_fp16(100 * noise(), SIZES, 256, is_linear=False)
+    assert not why_not_fp16(100 * noise(), SIZES, 256, is_linear=False, divides_first=True)
+
+
 @pytest.mark.parametrize("nodes", [2, 8])
 def test_five_levels_wait_under_adam_until_the_noise_limits_the_loss(nodes):
     def fitting(gradients, *, is_linear=False):

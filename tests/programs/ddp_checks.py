@@ -208,6 +208,12 @@ def auto_with_the_host_library_is_ddp() -> None:
         *(flat(m.parameters()) for m, _ in (ours, theirs)), atol=1e-3, rtol=0
     )
     assert all(torch.equal(p.grad, p.grad.half().float()) for p in ours[0].parameters())
+    with scripted({0: "host-fp16"}):  # The sum of three such gradients is beyond fp16.
+        model, optimizer = made(lambda net: net)
+        ddp.attach(model, optimizer, method="auto")
+        (30001 * model.first.bias).sum().backward()
+        assert 0 < abs(model.first.bias.grad[0] - 30001) < 64, "it has travelled in fp16"
+        optimizer.step()
     for hook in (sum_hook, fp16_compress_wrapper(sum_hook)):
         model, optimizer = made()
         model.register_comm_hook(None, hook)

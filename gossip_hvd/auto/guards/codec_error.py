@@ -172,16 +172,24 @@ def _block_means(values: Array) -> Array:
     return means
 
 
-def why_not_fp16(samples: Array, sizes: Sequence[int], ranks: int, *, is_linear: bool) -> str:
+def why_not_fp16(
+    samples: Array,
+    sizes: Sequence[int],
+    ranks: int,
+    *,
+    is_linear: bool,
+    divides_first: bool = False,
+) -> str:
     """Return a clause if the gradients leave the range of float16; empty if they do not.
 
     Args:
         samples: with their loss scale; some are not zero.
         sizes: the numbers of values of the whole tensors.
-        ranks: whose gradients are summed; NCCL divides by their number first.
+        ranks: whose gradients are summed, perhaps after a division by their number.
         is_linear: whether the optimizer's step is proportional to the gradient.
+        divides_first: whether that division is certain, so that no sum exceeds its largest term.
     """
-    if (largest := ranks * np.abs(samples).max()) > FP16_LARGE:
+    if (largest := (1 if divides_first else ranks) * np.abs(samples).max()) > FP16_LARGE:
         return f"sums of gradients reach {largest:.2g}, which may overflow in fp16"
     squares = np.mean(samples**2, axis=(0, 1))
     weights = (squares > 0) * np.array(sizes)[:, None]

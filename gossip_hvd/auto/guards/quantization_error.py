@@ -113,10 +113,10 @@ class QuantizationError(Check):
         excesses = {name: samples.excess(*method.codecs) for name, method in left.items()}
         fitting = {name for name, method in left.items() if samples.fits(*method.codecs)}
         if self.sampler.chooses_method and HOST_FP16 not in self._too_coarse and window.any():
-            ranks = self.sampler.session.world.size
-            if not (
-                reason := why_not_fp16(window[-WINDOW:], self._sizes, ranks, is_linear=is_linear)
-            ):
+            session = self.sampler.session
+            how = {"is_linear": is_linear, "divides_first": session.divides_first}
+            reason = why_not_fp16(window[-WINDOW:], self._sizes, session.world.size, **how)
+            if not reason:
                 fitting.add(HOST_FP16)
             elif is_certain:
                 self._report([HOST_FP16], reason)

@@ -62,6 +62,7 @@ class Reducers:
     Attributes:
         process_set: Horovod's; None for a node of one rank, which has nothing to reduce.
         all_ranks: the host library's set of all ranks; None if ``method="auto"`` cannot use it.
+        divides_first: see ``Session.divides_first``.
         world_size: the number of all ranks at the start.
         weight: of this rank's samples.
         sharded: whether PyTorch reduces some of the gradients.
@@ -80,7 +81,7 @@ class Reducers:
         self.process_set = session.process_sets["torch"]
         self._model = model
         self.all_ranks = model.host.all_ranks
-        self.world_size = session.world.size
+        self.world_size, self.divides_first = session.world.size, session.divides_first
         summed = op == horovod.Sum
         self._of_node = functools.partial(model.gradient_scale, summed=summed)
         self._fixed = None if model.scale_changes(summed=summed) else self._of_node()

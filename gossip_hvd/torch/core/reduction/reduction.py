@@ -484,7 +484,10 @@ class NodeReduction:
         if not sent or self._is_joined_in_horovod:
             return
         peaks, ranks = compat.peaks([p.grad for _, p in sent]), self._process_set
-        leaves = leaves_fp16(peaks, ranks.size(), self.options.gradient_predivide_factor)
+        predivide = self.options.gradient_predivide_factor
+        leaves = leaves_fp16(
+            peaks, ranks.size(), predivide, divides_first=self._reducers.divides_first
+        )
         flags, name = self._for_reduction(leaves.float()), f"{self._reducers.prefix}.outside_fp16"
         handle = hvd.allreduce_async_(flags, name=name, op=hvd.Sum, process_set=ranks)
         watched(handle, functools.partial(self._facts, sent))
