@@ -13,6 +13,7 @@ from gossip_hvd.job.context import HostRanks, Session
 from gossip_hvd.job.direct_calls import node_set_of, watch_direct_calls
 from gossip_hvd.job.environment import horovod_files, variables
 from gossip_hvd.job.horovod_join import require_no_unfinished_join
+from gossip_hvd.settings import number_in
 
 Ranks = tuple[int, ...]
 
@@ -75,7 +76,12 @@ def _start(
         sets, others = {some: hvd.ProcessSet([*map(ranks.index, some)]) for some in inside}, []
     if session.frameworks:  # The first framework's Horovod writes the files without this suffix.
         suffix += f".{framework}"
-    with variables(horovod_files(suffix)), waiting(session.waits_for(ranks, "start Horovod")):
+    wanted = horovod_files(suffix)
+    if session.scope == "world" and sets and number_in("HOROVOD_AUTOTUNE"):
+        # All sets share the cycle, but only traffic between all ranks ends a trial of the tuner. So
+        # a node's reductions could stay at a trial's cycle of 5 to 100 ms. 1 ms is the default.
+        wanted["HOROVOD_CYCLE_TIME"] = os.environ.get("HOROVOD_CYCLE_TIME", "1")
+    with variables(wanted), waiting(session.waits_for(ranks, "start Horovod")):
         hvd.init(comm=comm, process_sets=[*sets.values(), *others] or None)
     expected = (ranks.index(session.world.rank), len(ranks))
     if (hvd.rank(), hvd.size()) != expected:
