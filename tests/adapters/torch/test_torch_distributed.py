@@ -20,7 +20,8 @@ from torch import distributed as dist
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.job import rendezvous
+from gossip_hvd.job import rendezvous, session
+from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.groups import default_group
 from gossip_hvd.torch.distributed import init_process_group
 
@@ -61,6 +62,21 @@ def test_the_group_is_gloo_and_the_variables_are_torchruns(me: Rank) -> None:
         assert functional.all_reduce(torch.ones(1), "sum", dist.group.WORLD).item() == me.size
         parts = distribute_tensor(torch.arange(6), init_device_mesh("cpu", (me.size,)), [Shard(0)])
         assert parts.full_tensor().tolist() == [*range(6)]
+
+
+@on_ranks([Job(2)])
+def test_ranks_that_see_one_gpu_each_get_nccl_unless_they_share_it(me: Rank) -> None:
+    def has_nccl(counts, names):
+        with (
+            mock.patch.object(dist, "is_nccl_available", return_value=True),
+            mock.patch.object(torch.cuda, "device_count", return_value=counts[me.rank]),
+            mock.patch.object(cuda, "name_of", return_value=names[me.rank]),
+        ):
+            return default_group._backend(session.current()) != "gloo"
+
+    assert has_nccl([1, 1], "ab")
+    assert not has_nccl([1, 1], "aa")
+    assert not has_nccl([1, 0], "ab")
 
 
 @on_ranks([Job(2)])

@@ -28,6 +28,7 @@ from gossip_hvd.job.context import Session
 from gossip_hvd.job.environment import variables
 from gossip_hvd.job.rendezvous import WHAT, Route, find_route
 from gossip_hvd.settings import setting
+from gossip_hvd.torch.core.device import cuda
 
 dist: Any = torch.distributed  # Its names and signatures differ between versions.
 
@@ -137,9 +138,12 @@ def _store(current: Session, route: Route, timeout: timedelta) -> Any:
 
 def _backend(current: Session) -> str | None:
     """NCCL refuses ranks that share a GPU; gloo takes CUDA tensors too."""
-    gpus = torch.cuda.device_count() if dist.is_nccl_available() else 0
-    if not all(gather_values(current.world, gpus >= current.world.local_size, WHAT)):
-        return "gloo"
+    world, gpus = current.world, torch.cuda.device_count() if dist.is_nccl_available() else 0
+    if not all(gather_values(world, gpus >= world.local_size, WHAT)):
+        # A launcher may show each rank only its own GPU. Asking for the name initializes CUDA.
+        mine = cuda.name_of(torch.device("cuda", world.local_rank % gpus)) if gpus else ""
+        if len({*gather_values(world, mine, WHAT)} - {""}) < world.size:
+            return "gloo"
     return "cpu:gloo,cuda:nccl" if torch.__version__ >= "2.1" else None
 
 
