@@ -66,7 +66,7 @@ LAYERS: tuple[tuple[str, ...], ...] = (
     ("observe",),
     ("engine/saving/state",),
     ("engine", "collectives", "settings"),
-    ("transport/world",),
+    ("allreduce", "transport/world"),
     ("transport/mpi", "transport/simulated"),
     ("methods", "transport"),
     ("compression", "engine/lr_correction"),
@@ -89,7 +89,8 @@ OF_PYTORCH = (
 IMPORTERS = {
     "mpi4py": ("transport/mpi/",),
     "horovod": ("torch/", "tensorflow/"),
-    "torch": ("torch/", *OF_PYTORCH),
+    "torch": ("torch/", "allreduce/gpu", *OF_PYTORCH),
+    "triton": ("allreduce/kernel", "allreduce/launches"),
     "tensorflow": ("tensorflow/", "tools/info/selftests/"),
     "keras": ("tensorflow/", "tools/info/selftests/"),
     "rich": ("tools/commands/",),
@@ -225,7 +226,7 @@ def test_a_step_under_horovod_loads_neither_anywhere_nor_the_tools() -> None:
 
 def test_the_top_has_few_folders_and_they_form_no_circle() -> None:
     folders = {path.parts[0] for path in FILES if len(path.parts) > 1}
-    assert len(folders) <= 18
+    assert len(folders) <= 19
     needs: dict[str, set[str]] = {folder: set() for folder in folders}
     for path in FILES:
         if path.parts[0] in folders and unit(path) not in ENTRANCES:

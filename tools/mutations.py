@@ -290,9 +290,9 @@ FAULTS = {
         "adapters/tensorflow/test_keras_auto_habits.py",
     ),
     "fused-mean-ignores-sites": Fault(
-        "engine/arithmetic/means.py",
-        " and not box.spec.plan.stages[0].shares",
-        "",
+        "allreduce/host.py",
+        " and not masses and",
+        " and",
         "methods/test_methods_sites.py",
     ),
     # In the tuner.

@@ -157,8 +157,8 @@ class Device(ABC):
     can_broadcast = False
 
     @abstractmethod
-    def peaks(self, slot: str, fields: Sequence[int]) -> list[float]:
-        """Return the peak of each of these fields, none of which is empty; waits for the GPU."""
+    def all_reduce_stages(self, buckets: Any, masses: Sequence[float], rms: Any) -> Any:
+        """Return ``allreduce.gpu.GpuStages``; None if the GPU cannot run their kernels."""
 
     @abstractmethod
     def pinned(self, nbytes: int) -> Bytes:
@@ -202,10 +202,9 @@ class Device(ABC):
 
     @abstractmethod
     def quantizer(self, codec: Any, dtype: str) -> Any:
-        """Return a codec for the GPU; None if that would not give the host's results.
+        """Return a codec of gossip for the GPU; None if that would not give the host's results.
 
-        For gossip its method ``batch(key, rows)`` returns a ``device_coder.BatchCodec``, and for a
-        mean ``batch(sizes)`` returns a ``device_mean.MeanBatchCodec``.
+        Its method ``batch(key, rows)`` returns a ``device_coder.BatchCodec``.
         """
 
     @abstractmethod

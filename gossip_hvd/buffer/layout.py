@@ -40,9 +40,6 @@ ALIGN = 64
 LARGE = 1 << 16
 """Bytes from which a field is a grain of its own: to copy less costs less than one more chunk."""
 
-LARGE_IF_ROUNDED = 1 << 20
-"""The same for a rounded mean, which sends copies anyway."""
-
 BLOCKS = 1 << 10
 """Bytes that hold whole blocks of every codec of a mean, in every dtype."""
 
@@ -149,7 +146,6 @@ class Chunk:
         start: first byte.
         stop: byte after the last.
         dtype: NumPy name of its elements.
-        first: the node whose values come first in its exact mean; None for its own part's.
     """
 
     index: int
@@ -157,7 +153,6 @@ class Chunk:
     start: int
     stop: int
     dtype: str
-    first: int | None = None
 
     @property
     def nbytes(self) -> int:
@@ -352,8 +347,7 @@ class Layout:
         its chunks are cut to about ``largest`` bytes.
 
         With ``stripe``, parts are interleaved in stripes of at most so many bytes, so that the
-        gradients of any layers load all links. Two parts load both links anyway. The terms of an
-        exact sum keep the order that they have without stripes, and so its bits.
+        gradients of any layers load all links. Two parts load both links anyway.
 
         With ``joins_small``, small fields such as biases join the chunk before them. That saves a
         message each, and costs no copy if the chunk is encoded anyway.
@@ -368,10 +362,7 @@ class Layout:
         if joins_small:
             borders = {border for ranks in sizes for border in even_cuts(self.nbytes, ranks)}
             cut = _with_small_ranges_joined(cut, borders)
-        chunks = (
-            Chunk(i, c.unit % parts, a, b, c.dtype, c.unit // each % parts if each > 1 else None)
-            for i, (c, a, b) in enumerate(cut)
-        )
+        chunks = (Chunk(i, c.unit % parts, a, b, c.dtype) for i, (c, a, b) in enumerate(cut))
         return ChunkGrid(tuple(chunks), tuple(f"part {j}" for j in range(parts)))
 
     def _cut(self, chunks: Iterable[Chunk], largest: int) -> Iterator[tuple[Chunk, int, int]]:

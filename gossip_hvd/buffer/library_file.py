@@ -12,6 +12,7 @@ from pathlib import Path
 PACKAGE = Path(__file__).resolve().parents[1]
 
 SOURCES = (
+    "allreduce/peaks.c",
     "buffer/mixing.c",
     "buffer/steps.c",
     "compression/empty_blocks.c",
@@ -22,7 +23,6 @@ SOURCES = (
     "compression/rotated.c",
     "compression/scaled.c",
     "compression/sparse.c",
-    "engine/arithmetic/gradient_range.c",
     "engine/weights/lead.c",
     "transport/mpi/pump.c",
 )

@@ -7,7 +7,6 @@ give it a row in ``tests/compression/test_codecs.py``.
 
 from __future__ import annotations
 
-import ctypes
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar, NamedTuple
@@ -174,11 +173,6 @@ class BlockCodec(Codec):
         """Return the number of values in a message."""
 
     @property
-    @abstractmethod
-    def loops(self) -> ctypes.CDLL | None:
-        """The library with the ``range_loops``; None unless a block has 16 values."""
-
-    @property
     def range_loops(self) -> tuple[str, str]:
         """The names of the C functions that encode and decode a part of a message.
 
@@ -190,11 +184,6 @@ class BlockCodec(Codec):
 
 class FusedCodec(Codec):
     """A codec of an all-reduce whose loops read and write float32 tensors where they lie."""
-
-    @property
-    def has_loops(self) -> bool:
-        """Whether the two methods below can be used."""
-        return True
 
     @abstractmethod
     def encode_mean(self, x: Scattered, received: Sequence[Bytes], out: Bytes, side: Side) -> None:

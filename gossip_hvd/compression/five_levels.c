@@ -1,11 +1,11 @@
-/* The loops of five_levels.py, with the same bits, for blocks of 16 values. */
+/* The loops of five_levels.py. */
 
 #include <math.h>
 
 #include "../buffer/floats.h"
 
 #if __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
-#error "This processor would write other messages than NumPy does."
+#error "This processor would write other messages than little-endian ones do."
 #endif
 
 #define BLOCK 16

@@ -1,4 +1,4 @@
-/* The loops of normalized.py, with the same bits. A batch of values stays in the cache while it is
+/* The loops of normalized.py. A batch of values stays in the cache while it is
    divided by its units and passes through the inner codec's loops. */
 
 #include "../buffer/floats.h"

@@ -52,11 +52,6 @@ class Scaled(FusedCodec, BlockCodec):
         return Scaled(self.bits, dtype_of(chunks[0].dtype).itemsize)
 
     @property
-    def loops(self) -> ctypes.CDLL | None:
-        """See ``BlockCodec``."""
-        return library() if self.block == 16 else None
-
-    @property
     def most(self) -> int:
         """L, the largest magnitude of an integer."""
         return (1 << self.bits - 1) - 1

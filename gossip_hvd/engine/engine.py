@@ -609,7 +609,7 @@ class Engine:
     @property
     def in_flight(self) -> bool:
         """True while an exchange is under way behind the computation."""
-        return bool(self.rounds.flying)
+        return bool(self.rounds.flying or self.rounds.late_means)
 
     @property
     def unsent_bytes(self) -> int:

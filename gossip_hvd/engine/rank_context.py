@@ -9,6 +9,9 @@ from dataclasses import InitVar, dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from gossip_hvd.allreduce.compaction import Route
+from gossip_hvd.allreduce.reducer import AllReducer
+from gossip_hvd.allreduce.running_rms import RunningRms
 from gossip_hvd.buffer.layout import (
     FEWEST_BUCKETS,
     LARGE,
@@ -16,6 +19,7 @@ from gossip_hvd.buffer.layout import (
     Chunk,
     ChunkGrid,
     Layout,
+    Span,
     owner,
 )
 from gossip_hvd.buffer.memory import Memory
@@ -31,8 +35,6 @@ from gossip_hvd.engine.arithmetic.chunks import (
     narrow_slots,
     on_wire,
 )
-from gossip_hvd.engine.arithmetic.compaction import Route
-from gossip_hvd.engine.arithmetic.running_rms import RunningRms
 from gossip_hvd.engine.flights.late_sends import LateSends
 from gossip_hvd.engine.flights.shard_votes import ShardVotes
 from gossip_hvd.engine.weights.values import Values
@@ -68,10 +70,6 @@ class RankContext:
         bucket: bytes up to which neighbouring fields share a chunk; 0 for the layout's grains.
             Only for methods that can send predictions; ignored under ``nan_policy="skip"``.
         batch: the most bytes that a fast link gets in one piece; see ``job/batching.py``.
-        large: bytes from which a field has chunks of its own in a mean.
-        largest_in_mean: bytes in memory to which the chunks of such a field are cut.
-        joins_small: whether small fields join the chunk before them in a mean.
-        interleaved: whether the parts of a mean are interleaved in stripes of that size.
         fp16: whether an exact mean of gradients travels as float16.
         sharded: for a sharded model, the nodes with all their ranks; ``cluster`` then has the one
             rank of each that holds the same shards as this one.
@@ -89,6 +87,7 @@ class RankContext:
         values: the payload slots and the method's own arrays.
         buffers: memory for as many flights as may be under way.
         late_sends: what an earlier round has yet to send to a late receiver.
+        all_reducer: keeps what the all-reduces of gradients need.
         rms: by which a normalized all-reduce divides the gradients.
         compact_sizes: see ``Compaction``.
         rows: those in which a relative codec quantizes the model.
@@ -106,10 +105,6 @@ class RankContext:
     sending: Traffic = field(default_factory=Traffic)
     nan_policy: str = "raise"
     record: Recorder = field(default_factory=Recorder)
-    large: int = LARGE
-    largest_in_mean: int = LARGEST_MESSAGE
-    joins_small: bool = False
-    interleaved: bool = False
     fp16: bool = False
     sharded: Cluster | None = None
     striped: bool = True
@@ -130,10 +125,11 @@ class RankContext:
         self.uplink_ranks = whole.node_sizes[self.node] if whole.machines else 1
         striped = self.striped and bool(self.cluster.machines)
         ranges = {ranks: self.layout.ranges(ranks, striped=striped) for ranks in set(sizes)}
-        count = ranges[self.ranks]
-        self.shard = [self.layout.share(count, i) for i in range(self.index, count, self.ranks)]
+        self._ranges = ranges
+        self.shard = self.shard_of(self.rank)
         self.values = Values(memory, self.layout, self.shard)
         self.buffers, self.late_sends = [Buffers()], LateSends()
+        self.all_reducer = AllReducer(self.layout, self.cluster, self.rank, ranges)
         self.rms = RunningRms(self.layout, self.shard)
         self.compact_sizes: dict[Route, int] = {}
         self._carried: dict[tuple[str, int, str, str, str | Codec | None], list[ChunkFormat]] = {}
@@ -143,7 +139,6 @@ class RankContext:
             (largest_chunk(self.largest, dtype, self.wire_dtype) for dtype in dtypes),
             default=self.largest,
         )
-        stripe = self.largest_in_mean if self.interleaved else None
         counts = ranges.values()
         bucket = 0 if self.nan_policy == "skip" else self.bucket  # It leaves out whole chunks.
         in_grains, narrow = self.layout.segment_grid(counts, most), narrow_slots(self.wire_dtype)
@@ -152,18 +147,10 @@ class RankContext:
         in_buckets = partial(self.layout.bucket_grid, counts, most, bucket, cuts=cuts)
         self._grids = {
             "segments": in_buckets(joins_segments=False) if bucket else in_grains,
-            "parts": self.layout.part_grid(
-                len(sizes),
-                counts,
-                max(self.large, bucket),
-                self.largest_in_mean,
-                stripe,
-                joins_small=self.joins_small,
-            ),
+            "parts": self.layout.part_grid(len(sizes), counts, max(LARGE, bucket)),
         }
         if bucket and len(self.layout.segments) > FEWEST_BUCKETS:
             self._grids[JOINED] = in_buckets(joins_segments=True)
-        self._ranges = ranges
         self._owners = {name: self._owners_of(grid) for name, grid in self._grids.items()}
 
         units = range(len(self.layout.segments))
@@ -182,10 +169,10 @@ class RankContext:
         """All ranks of every node, whichever shards they hold."""
         return (self.sharded or self.cluster).nodes
 
-    @property
-    def has_small_parts(self) -> bool:
-        """Whether each node's part of a mean is at most as large as one chunk may be."""
-        return self.layout.nbytes <= len(self.cluster.nodes) * self.largest_in_mean
+    def shard_of(self, rank: int) -> list[Span]:
+        """Return the ranges of addresses that a rank of this node carries, in order."""
+        count, first = self._ranges[self.ranks], self.cluster.node_rank(rank)
+        return [self.layout.share(count, i) for i in range(first, count, self.ranks)]
 
     def recut(self, **changes: Any) -> RankContext:
         """This context with another ``wire_dtype``, or other chunks; nothing may be in flight."""

@@ -22,27 +22,27 @@ from typing import cast
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import LARGE_IF_ROUNDED
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.arithmetic.chunks import Buffers, SentSnapshot
-from gossip_hvd.engine.arithmetic.means import update_running_rms
-from gossip_hvd.engine.flights.backward import (
-    Source,
-    gossips_early,
-    interleaves,
-    pipelined_chunk,
-    why_it_blocks,
-)
+from gossip_hvd.engine.flights.backward import Source, gossips_early, why_it_blocks
 from gossip_hvd.engine.flights.flight import Flight
 from gossip_hvd.engine.flights.flight_state import FlightState
+from gossip_hvd.engine.flights.in_flight import InFlight
 from gossip_hvd.engine.flights.spec import RoundSpec
+from gossip_hvd.engine.gradient_mean import (
+    GradientMean,
+    Objection,
+    complete_running_rms,
+    is_all_reduce,
+)
 from gossip_hvd.engine.membership import FixedNodes
 from gossip_hvd.engine.progress import CallerProgress, Progress, Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.scheduler import Action, Scheduler
 from gossip_hvd.engine.update import Update
-from gossip_hvd.engine.vote import objections_to_mean, unanimous_in_node
+from gossip_hvd.engine.vote import unanimous_in_node
 from gossip_hvd.engine.weights.vectors import Vectors
+from gossip_hvd.errors import PlanError
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.allreduce import AllReduce
 from gossip_hvd.methods.contract import WAIT, Context, Method, State
@@ -67,6 +67,12 @@ from gossip_hvd.methods.plan import (
     with_one_peer,
 )
 
+OTHER_RMS = (
+    "the nodes differ in the running RMS by which the quantized all-reduce divides gradients, so "
+    "they cannot read each other's messages. They have probably loaded different optimizer states: "
+    "let every rank load its own, as save_checkpoint and restore do."
+)
+
 
 class RoundRunner:
     """Plans and runs rounds; see ``Engine`` for the arguments.
@@ -77,6 +83,7 @@ class RoundRunner:
         scheduler: which rounds have run, and what follows from an event.
         sequence: the number of the last flight, equal on all ranks.
         flying: the flights that travel while the program computes, the oldest first.
+        late_means: the all-reduces of ``vectors`` that travel while the program computes.
         early: the flight that has started during backward, until it is due; else None.
         vectors: what the method averages in place of the gradients; None if it has no ``Reducer``.
         unpruned: whether this step has yet to clear the method's arrays where weights are zero.
@@ -101,7 +108,8 @@ class RoundRunner:
         self.scheduler = Scheduler.of(method, timing, staleness)
         self.progress, self.membership = progress or CallerProgress(), membership
         self.flying: list[Flight] = []
-        self.early: Flight | None = None
+        self.early: InFlight | None = None
+        self.late_means: list[GradientMean] = []
         self.ctx = ctx
         self.one_peer = self.replaces_host = False
         self._given_method, self._given_timing, self._bucket = method, timing, 0
@@ -114,31 +122,17 @@ class RoundRunner:
             flight.unpin_wire()
         self.ctx.late_sends.drop()
         method = self.method
-        self._large = ctx.large
-        if method.needs.replicated:
-            ctx = self._cut_for_all_reduce(ctx)
         ctx.values.allocate(method)
         ctx.buffers += [
             Buffers() for _ in range(self.scheduler.max_in_flight + 1 - len(ctx.buffers))
         ]
         self.ctx, self.flying, self.early, self.sequence, self.unpruned = ctx, [], None, 0, False
-        self.origin = self.origin_in_flight = 0.0
+        self.late_means, self.origin, self.origin_in_flight = [], 0.0, 0.0
         self.last_plan: Round | None = None
         self._second_moment: tuple[RankContext, Buffers] | None = None
         self._unreported: set[int] = set()  # the flights whose notes the method has yet to get
         self.state = method.start(len(ctx.cluster.nodes), len(ctx.layout.segments), self._seed)
         self.vectors = Vectors.of(ctx, method, self.timing, self.staleness)
-
-    def _cut_for_all_reduce(self, ctx: RankContext) -> RankContext:
-        is_quantized = self.method.needs.quantized
-        large = LARGE_IF_ROUNDED if is_quantized else self._large
-        largest = pipelined_chunk(ctx.layout)
-        return ctx.recut(
-            large=large,
-            joins_small=is_quantized,
-            largest_in_mean=largest,
-            interleaved=interleaves(self.method),
-        )
 
     def reconfigure(
         self, all_reduce: Method | None, timing: str, wire_dtype: str | None, *, one_peer: bool
@@ -153,12 +147,12 @@ class RoundRunner:
         self.one_peer = one_peer
         self._bucket = self.ctx.bucket or self._bucket  # Only undelayed gossip has buckets.
         self.ctx = self.ctx.recut(bucket=0 if delays or all_reduce else self._bucket)
-        if all_reduce:
-            self.ctx = self._cut_for_all_reduce(self.ctx)
 
     def retime(self, method: Method, timing: str, wire_dtype: str | None) -> None:
         """Change method, timing and codec; all ranks must call, with nothing in flight."""
         reduced_late = self.method.reduces_late(self.timing)
+        if method != self.method:
+            self.ctx.all_reducer.release()
         self.method, self._timing = method, timing
         self.scheduler = self.scheduler.with_method(method).with_timing(timing)
         self.ctx = self.ctx.recut(wire_dtype=wire_dtype)
@@ -237,12 +231,13 @@ class RoundRunner:
         if previous:
             flight.spec.known_steps = previous.spec.learned_steps
         self.origin, self.origin_in_flight = 0.0, self.origin
+        if not isinstance(flight, Flight):
+            yield from self._all_reduce(cast(GradientMean, flight), context)
+            return
         # Admit the chunks that are left; behind a delayed round, each when that has applied it.
         if previous:
             yield from self._wait_until_applied(previous, flight)
         flight.admit_remaining()
-        if flight.spec.rules.defers_mean or flight.spec.quantizes_gradients:
-            flight = yield from self._valid_mean(flight, timing, context)
         # Finish it, or else the delayed round before it.
         if flight.spec.rules.ends_in_next_step:
             self._poll_in_background(flight)
@@ -250,20 +245,25 @@ class RoundRunner:
         else:
             yield from self._finish_flights([flight])
 
-    def _valid_mean(
-        self, flight: Flight, timing: str, context: Context
-    ) -> Generator[Subject, None, Flight]:
-        """Return the flight of a mean of gradients, or a new one if all ranks must discard it."""
-        spec = flight.spec
-        has_changed, misfits = yield from objections_to_mean(flight)
-        if not (has_changed or misfits):
-            return flight
-        yield from self._finish_without_applying(flight)
-        exact = AllReduce().plan(self.state, spec.plan.number, self.ctx.node)
-        flight = self._start(exact if misfits else spec.plan, timing, context)
-        flight.spec.repeats_exactly = misfits
-        flight.admit_remaining()
-        return flight
+    def _all_reduce(self, mean: GradientMean, context: Context) -> Steps:
+        """Finish an all-reduce; all ranks discard and repeat it as long as one of them objects."""
+        plan, keeps_rms, has_shared_rms = mean.spec.plan, mean.is_normalized, False
+        mean.admit_remaining()
+        while mean.needs_vote and (objections := (yield from mean.objections())):
+            yield from self._finish_without_applying(mean)
+            if Objection.OTHER_RMS in objections:
+                if has_shared_rms:
+                    raise PlanError(OTHER_RMS)
+                yield from complete_running_rms(self.ctx, self.sequence)
+                has_shared_rms = True
+            elif objections == {Objection.OUT_OF_RANGE}:  # Changed gradients may fit after all.
+                plan = AllReduce().plan(self.state, plan.number, self.ctx.node)
+            mean = cast(GradientMean, self._start(plan, BLOCKING, context))
+            mean.admit_remaining()
+        mean.start_applying()
+        yield from self._wait_until_done(mean)
+        if not keeps_rms:
+            self.ctx.rms.forget()
 
     def _count_round(self, context: Context, started: RoundSpec | None) -> Round:
         """Plan the next round, unless backward has ``started`` it, and count it as sent."""
@@ -282,7 +282,7 @@ class RoundRunner:
         state: State | None = None,
         on: tuple[RankContext, Method] | None = None,
         source: Source | None = None,
-    ) -> Flight:
+    ) -> InFlight:
         """Start a flight without a chunk; ``on`` other values than the model's, if given."""
         (ctx, method), state = on or (self.ctx, self.method), state or self.state
         note = np.asarray(method.note(state, plan.number, context or Context()), np.float64)
@@ -290,11 +290,12 @@ class RoundRunner:
         self.sequence += 1
         if on is None:  # Other means are no rounds of the method.
             self._unreported.add(self.sequence)
+        spec = RoundSpec(ctx, method, state, plan, self.sequence, timing, note)
+        if is_all_reduce(method, plan, len(ctx.nodes)):
+            spec.may_be_discarded = on is None
+            return GradientMean(spec, source)
         taken = [flight.buffers for flight in self.flying]
-        free = next(buffers for buffers in ctx.buffers if buffers not in taken)
-        return Flight(
-            RoundSpec(ctx, method, state, plan, self.sequence, timing, note), free, source
-        )
+        return Flight(spec, next(one for one in ctx.buffers if one not in taken), source)
 
     def _poll_in_background(self, flight: Flight) -> None:
         """Let a flight travel while the program computes."""
@@ -326,16 +327,19 @@ class RoundRunner:
             following.admit_chunks_applied_by(flight)
         self._report_notes(flight)
 
-    def _wait_until_done(self, flight: Flight) -> Steps:
+    def _wait_until_done(self, flight: InFlight) -> Steps:
         """Wait until a flight is applied, and the ranks of the node have each other's shards."""
         while not flight.poll():
             self.poll()
-            self._detach_from_late_peers(flight)
+            if isinstance(flight, Flight):
+                self._detach_from_late_peers(flight)
             yield flight
         self._report_notes(flight)
-        if flight.touches_model:
-            flight.spec.ctx.values.memory.save(flight.spec.plan.slots)
-            update_running_rms(flight.spec, flight.stages[-1].states if flight.stages else ())
+        spec = flight.spec
+        if isinstance(flight, Flight):
+            spec.ctx.rms.forget()
+        if isinstance(flight, Flight) or not spec.ignored:
+            spec.ctx.values.memory.save(spec.plan.slots)
 
     def _detach_from_late_peers(self, flight: Flight) -> None:
         """Leave the sends to late receivers to the background, unless older ones are there."""
@@ -351,7 +355,7 @@ class RoundRunner:
             self.poll()
             yield subject
 
-    def _report_notes(self, flight: Flight) -> None:
+    def _report_notes(self, flight: InFlight) -> None:
         """Pass the notes of a flight's peers to the method, unless it has had them."""
         spec = flight.spec
         if spec.sequence not in self._unreported:
@@ -375,7 +379,8 @@ class RoundRunner:
         method = self.method
         state = method.observe(self.state, self.number, context)
         plan = self.plan(self.number, state)
-        if plan.is_mean if method.needs.replicated else gossips_early(method, plan):
+        is_mean = is_all_reduce(method, plan, len(self.ctx.nodes))
+        if is_mean if method.needs.replicated else gossips_early(method, plan):
             self.early = self._start(plan, BACKWARD, context, state=state, source=source)
             self.progress.take(self.early)
 
@@ -394,14 +399,14 @@ class RoundRunner:
             self.early.poll()
             self.progress.take(self.early)
 
-    def _take_early(self) -> Flight | None:
+    def _take_early(self) -> InFlight | None:
         """Return the round that has started during backward; the caller polls it from now on."""
         early, self.early = self.early, None
         if early:
             self.progress.release(early)
         return early
 
-    def _finish_without_applying(self, flight: Flight) -> Steps:
+    def _finish_without_applying(self, flight: InFlight) -> Steps:
         """Complete a flight's messages, and change nothing."""
         flight.spec.ignored = flight.spec.keeps_own_values = True
         flight.admit_remaining()
@@ -411,8 +416,8 @@ class RoundRunner:
     # Flights that travel while the program computes --------------------------------------------
 
     @property
-    def _in_flight(self) -> list[Flight]:
-        return [*self.flying, self.early] if self.early else self.flying
+    def _in_flight(self) -> list[InFlight]:
+        return [*self.flying, *self.late_means, *filter(None, [self.early])]
 
     def poll(self) -> None:
         """Poll all flights once, unless a thread does it."""
@@ -422,7 +427,7 @@ class RoundRunner:
             self.ctx.late_sends.poll()
 
     @property
-    def unapplied(self) -> list[Flight]:
+    def unapplied(self) -> list[InFlight]:
         """The flights in the background that will change the weights."""
         return [flight for flight in self._in_flight if flight.spec.late]
 
@@ -481,6 +486,7 @@ class RoundRunner:
                 self.ctx.values.memory.load(self.method.writes)
             yield from self._finish_without_applying(early)
         yield from self._finish_flights(self.flying)
+        yield from self._finish_late_means()
         yield from self._finish_late_sends()
 
     @property
@@ -542,7 +548,7 @@ class RoundRunner:
         if self.ctx.late_sends.blocks_flight_after(self.sequence):
             yield from self._finish_late_sends()
 
-    def _start_mean(self, ctx: RankContext, method: Method, plan: Round) -> Flight:
+    def _start_mean(self, ctx: RankContext, method: Method, plan: Round) -> InFlight:
         flight = self._start(plan, BLOCKING, on=(ctx, method))
         flight.admit_remaining()
         flight.start_applying()
@@ -550,7 +556,16 @@ class RoundRunner:
 
     def _start_vector(self, vectors: Vectors, key: str, number: int) -> None:
         ctx, (method, _) = vectors.contexts[key], vectors.reducer.vectors[key]
-        self.flying.append(self._start_mean(ctx, method, method.plan(self.state, number, ctx.node)))
+        mean = self._start_mean(ctx, method, method.plan(self.state, number, ctx.node))
+        if isinstance(mean, GradientMean):  # A single node has nothing to send.
+            self.late_means.append(mean)
+
+    def _finish_late_means(self) -> Steps:
+        means, self.late_means = self.late_means, []
+        for mean in means:
+            self.progress.release(mean)
+        while waiting := [mean for mean in means if not mean.poll()]:
+            yield waiting[0]
 
     def _average_vectors(self, vectors: Vectors) -> Steps:
         """Run a round in which the method computes the gradient from the means of its vectors."""
@@ -558,15 +573,13 @@ class RoundRunner:
         self.scheduler = self.scheduler.after(Action("post", number))
         memory.load([GRADIENTS])
         for key in vectors.reducer.round(number, [memory], vectors.values):
-            if key is not WAIT:
+            if key is WAIT:
+                yield from self._finish_late_means()
+            else:
                 self._start_vector(vectors, key, number)
-                continue
-            flights = [self._take_over(flight) for flight in tuple(self.flying)]
-            while waiting := [flight for flight in flights if not flight.poll()]:
-                yield waiting[0]
         memory.save([GRADIENTS])
-        for flight in self.flying:
-            self.progress.take(flight)
+        for mean in self.late_means:
+            self.progress.take(mean)
 
     def restore_vectors(self, saved: dict[str, Bytes]) -> None:
         """Go on from ``Vectors.saved``, and send again what was in flight; all ranks must call."""
@@ -574,7 +587,8 @@ class RoundRunner:
             for key in vectors.reducer.restore(saved, vectors.values):
                 if self.number:
                     self._start_vector(vectors, key, self.number - 1)
-                    self.progress.take(self.flying[-1])
+            for mean in self.late_means:
+                self.progress.take(mean)
 
 
 def _in_buckets(plan: Round, ctx: RankContext, method: Method) -> Round:
@@ -585,12 +599,12 @@ def _in_buckets(plan: Round, ctx: RankContext, method: Method) -> Round:
     return plan
 
 
-def _until_done(flight: Flight) -> Steps:
+def _until_done(flight: InFlight) -> Steps:
     while not flight.poll():
         yield flight
 
 
-def _with_progress(flight: Flight, steps: Steps) -> Steps:
+def _with_progress(flight: InFlight, steps: Steps) -> Steps:
     """Run the steps of an exact mean, and show how many bytes this rank's node has received."""
     ctx = flight.spec.ctx
     of_rank = sum(

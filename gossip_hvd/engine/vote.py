@@ -8,15 +8,16 @@ run on the watchdog's thread.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 
 import numpy as np
 
+from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.flights.flight import Flight
 from gossip_hvd.engine.flights.stage import notes_to_receive, notes_to_send, rooms_for_notes
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.failures.waits import Facts, Subject
+from gossip_hvd.methods.plan import Stage
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 
 
@@ -38,11 +39,25 @@ class Agreement:
             self._exchange.receive_direct(Message(peer, tag, row.view(np.uint8)))
         for peer in destinations:
             self._exchange.send_direct(Message(peer, tag, rows[0].view(np.uint8)))
+        yield from self._until_done()
+        mine[...] = rows.max(axis=0)
+
+    def all_gather(
+        self, arrays: Mapping[int, Sequence[Bytes]], tag: int
+    ) -> Generator[Subject, None, None]:
+        """Send this rank's arrays to the other ranks that have some, and receive theirs."""
+        for peer in arrays.keys() - {self._ctx.rank}:
+            for theirs in filter(len, arrays[peer]):
+                self._exchange.receive_direct(Message(peer, tag, theirs))
+            for mine in filter(len, arrays[self._ctx.rank]):
+                self._exchange.send_direct(Message(peer, tag, mine))
+        yield from self._until_done()
+
+    def _until_done(self) -> Generator[Subject, None, None]:
         self._exchange.poll()
         while not self._exchange.done:
             yield self
             self._exchange.poll()
-        mine[...] = rows.max(axis=0)
 
     def moved(self) -> int:
         """A number that changes with every event."""
@@ -77,23 +92,15 @@ def anywhere_in_node(ctx: RankContext, sequence: int, yes: bool) -> Generator[Su
     return bool(answer[0])
 
 
-def objections_to_mean(flight: Flight) -> Generator[Subject, None, tuple[bool, bool]]:
-    """Return whether any rank's gradients have changed since they left, and whether any misfit.
-
-    The ranks of a node vote, and each tells its counterparts in all other nodes. The flight goes
-    on meanwhile. Gradients misfit if they lie outside the codec's range.
-    """
-    ctx, sequence, stage = flight.spec.ctx, flight.spec.sequence, flight.spec.plan.stages[0]
-    answers = [flight.gradients_are_intact, flight.gradients_fit()]
-    found = np.logical_not((yield from unanimous_in_node(ctx, sequence, answers, flight.poll)))
+def largest_over_nodes(
+    ctx: RankContext, sequence: int, stage: Stage, numbers: Array
+) -> Generator[Subject, None, None]:
+    """Raise numbers that are equal in a node to the largest of the nodes that meet in a stage."""
     tag = tag_of("note", sequence, 1, 1)
-    sources = [note.peer for note in notes_to_receive(ctx, rooms_for_notes(stage, found), tag)]
-    destinations = [note.peer for note in notes_to_send(ctx, stage, found, tag)]
+    sources = [note.peer for note in notes_to_receive(ctx, rooms_for_notes(stage, numbers), tag)]
+    destinations = [note.peer for note in notes_to_send(ctx, stage, numbers, tag)]
     vote = Agreement(ctx, sequence, "end backward", in_node=False)
-    for _ in vote.largest(found, tag, sources, destinations):
-        flight.poll()
-        yield flight
-    return bool(found[0]), bool(found[1])
+    yield from vote.largest(numbers, tag, sources, destinations)
 
 
 def largest_everywhere(

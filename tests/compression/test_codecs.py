@@ -211,13 +211,15 @@ def test_cutting_large_tensors_for_the_pipeline_changes_no_bit(name, dtype, monk
         end = start + field.nbytes
         rows[:, end // itemsize : -(-end // 64) * 64 // itemsize] = 0
 
+    pair = Cluster.grouped(2, 1)  # The parts of more nodes would get other owners.
+
     def mean(largest):
-        monkeypatch.setattr("gossip_hvd.engine.rounds.pipelined_chunk", lambda _: largest)
-        monkeypatch.setattr("gossip_hvd.engine.rounds.interleaves", lambda _: False)  # same owners
-        simulation = Simulation(Cluster.grouped(3, 1), method_of(name), layout, timing="backward")
+        monkeypatch.setattr("gossip_hvd.allreduce.buckets.part_bytes", lambda _: largest)
+        simulation = Simulation(pair, method_of(name), layout, timing="backward")
         simulation.train(lambda node, _: rows[node], lambda arrays: None)
-        chunks = simulation.engines[0].ctx.grid("parts").chunks
-        return len(chunks), simulation.nodes("gradients").tobytes()
+        return len(simulation.engines[0].ctx.all_reducer.stages.batches), simulation.nodes(
+            "gradients"
+        ).tobytes()
 
     (few, whole), (many, cut) = mean(1 << 30), mean(150_000)
     assert many > 3 * few

@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from gossip_hvd.allreduce import compaction
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.compression import empty_blocks
 from gossip_hvd.compression.codec import CODECS, Side
-from gossip_hvd.engine.arithmetic import compaction
 from gossip_hvd.methods import RoundedAllReduce
 from gossip_hvd.simulate import Simulation, VectorSimulation
 from gossip_hvd.topology.nodes import Cluster

@@ -8,8 +8,9 @@ from itertools import product
 import losses_training
 import numpy as np
 import pytest
+import reference_normalized as reference
 from repeats import repeats
-from rows import ROWS
+from rows import COLUMNS, ROWS
 
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import FieldMemory
@@ -78,7 +79,7 @@ def test_five_levels_keep_zeros_spikes_and_the_length():
 
 @pytest.mark.parametrize("name", ["normalized4", "normalized7", "five_levels"])
 @pytest.mark.parametrize("nodes", [1, 2, 3])
-def test_the_fused_loops_have_the_bits_of_numpy(name, nodes, monkeypatch):
+def test_the_fused_loops_have_the_bits_of_numpy(name, nodes):
     """Tensors end inside blocks, some blocks are not finite, and some have no history."""
     sizes, codec, random = (5, 9000, 0, 128, 259, 9010), CODECS[name], np.random.default_rng(nodes)
     layout = Layout.blocks([Field(f"p{i}", "float32", size, 4) for i, size in enumerate(sizes)])
@@ -99,8 +100,7 @@ def test_the_fused_loops_have_the_bits_of_numpy(name, nodes, monkeypatch):
         assert (copy != squares).any()
         return copy
 
-    assert codec.has_loops
-    *received, found, expected = np.zeros((nodes + 1, codec.nbytes(size)), np.uint8)
+    *received, found = np.zeros((nodes, codec.nbytes(size)), np.uint8)
     for row, message in zip(rows[1:], received, strict=True):
         codec.encode(row, message, side._replace(key=1))
     codec.encode_mean(tensors, received, found, side)
@@ -108,13 +108,13 @@ def test_the_fused_loops_have_the_bits_of_numpy(name, nodes, monkeypatch):
     memory.read(*whole, decoded := np.empty(layout.nbytes, np.uint8))
     updates = [learnt(found, period) for period in (1, 3)]
 
-    monkeypatch.setattr(type(codec.inner), "loops", None)  # as for the blocks of float64
     with np.errstate(invalid="ignore"):
-        mean([rows[0], *(codec.decode(one, side) for one in received)], rows[0])
-    codec.encode(rows[0], expected, side)
-    np.testing.assert_array_equal(found, expected)
-    np.testing.assert_array_equal(decoded.view(np.float32), codec.decode(expected, side))
-    np.testing.assert_array_equal(updates, [learnt(found, period) for period in (1, 3)])
+        mean([rows[0], *(reference.decode(codec, one, side) for one in received)], rows[0])
+    np.testing.assert_array_equal(found, reference.encode(codec, rows[0], side))
+    np.testing.assert_array_equal(decoded.view(np.float32), reference.decode(codec, found, side))
+    np.testing.assert_array_equal(
+        updates, [reference.learnt(codec, found, side, n) for n in (1, 3)]
+    )
 
 
 @BOTH
@@ -223,6 +223,8 @@ def test_it_lasts_between_normalized_codecs_and_is_freed_by_other_methods():
 def test_it_survives_lost_and_joining_nodes(monkeypatch):
     """Ranks that differed in it would raise an error, and their weights are compared."""
     row = replace(ROWS["rounded_allreduce"], method=FIVE_LEVELS)
+    layout = Layout.blocks([Field("p", "float32", COLUMNS, 4)])  # float64 is not normalized
+    monkeypatch.setattr(losses_training, "LAYOUT", layout)
     monkeypatch.setitem(losses_training.ROWS, "five levels", row)
     share, kept = losses_training.RecordingNodes._share_running_rms, []
 

@@ -38,8 +38,11 @@ def reduce(sim):
 @pytest.mark.parametrize("name", ["allreduce", "rotated_allreduce"])
 def test_a_node_of_several_machines_gathers_a_mean_during_backward(name):
     sites, flat = after_backward(SITES, name), after_backward(FLAT, name)
-    assert sum(e.ctx.record.bytes_shared for e in sites.engines) == 3 * 2 * LAYOUT.nbytes
-    assert not any(engine.ctx.record.bytes_shared for engine in flat.engines)
+    shared = [sum(e.ctx.record.bytes_shared for e in sim.engines) for sim in (sites, flat)]
+    if name == "allreduce":
+        assert shared == [3 * 2 * LAYOUT.nbytes, 0]
+    else:  # Every node passes its means on in three bits, before they are decoded.
+        assert shared == pytest.approx([3 * 2 * LAYOUT.nbytes * 3.125 / 32] * 2, rel=0.02)
     assert sites.nodes(GRADIENTS).tobytes() == ROWS.tobytes(), "nothing changes before it lands"
     assert reduce(sites) == reduce(flat) == reduce(after_backward(FLAT, name, "blocking", 0))
 
@@ -68,7 +71,7 @@ def test_the_stages_of_a_blocking_mean_overlap_without_a_second_buffer():
     reduce(sim)
     orders = [[(e.what, e.stage) for e in one.ctx.record.events] for one in sim.engines]
     assert any(("mixed", 0) in order[order.index(("send", 1)) :] for order in orders)
-    assert not any(engine.ctx.buffers[0].second.incoming.nbytes for engine in sim.engines)
+    assert all(one.ctx.all_reducer.stages.nbytes < 0.7 * LAYOUT.nbytes for one in sim.engines)
 
 
 def test_only_a_round_that_returns_each_mean_to_its_senders_is_a_mean():

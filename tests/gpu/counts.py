@@ -6,18 +6,23 @@ NODE_SIZE is 0 for machines that meet by address. After OPTION, "+bf16" gives th
 dtype. With "+skip" node 0 skips its third step, and all ranks all-reduce their loss in every step.
 "+backward" sets that timing. "+resnet50" and "+bert" take the tensors of ResNet-50 and BERT-large
 in place of GPT-2, with noise as gradients. "+checks" turns on the occasional checks of the script,
-which sample the counted step.
+which sample the counted step. OPTION may also name an all-reduce among which the default chooses,
+or be "host" for a script without a method in its first steps.
 
 GPT-2 is made SHRINK² times smaller, and with it every limit in bytes. So it has about as many
 tensors, chunks and batches as the real one, which SHRINK = 1 counts. The limits are TIMES times
 smaller again, as for a model that is so much larger. Each rank prints what its fourth step has
 needed, or in 8 bits or fewer its eighth.
 
-    kernels      operations of PyTorch that are neither views nor allocations, copies included
+    kernels      operations of PyTorch that are neither views nor allocations, copies included,
+                 and launches of the all-reduce's kernels, which are counted and not run
     waits        calls that block the host until the GPU has caught up; a poll is none
     down, up     bytes from the GPU to the host, and back
     collective   bytes that the rank gives to its node's collectives, in so many ``calls``
     in_node      bytes that it sends to the ranks of its node by this library's own transport
+    on_host      calls of the all-reduce's C loops
+    messages     bytes of one message for each part of the all-reduce; ``terms``, for its own parts
+    kept         bytes that the all-reduce has allocated on the GPU, in all steps
 """
 
 from __future__ import annotations
@@ -30,6 +35,7 @@ import time
 import zlib
 from collections import Counter
 from contextlib import ExitStack, contextmanager, nullcontext
+from importlib.util import find_spec
 from unittest import mock
 
 import torch
@@ -38,10 +44,14 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import gossip_hvd
+from gossip_hvd.allreduce import buckets, host
+from gossip_hvd.auto.candidates import ALL_REDUCES
 from gossip_hvd.buffer import device, layout
-from gossip_hvd.engine import progress, rounds
+from gossip_hvd.engine import progress
 from gossip_hvd.job import batching
 from gossip_hvd.torch import ddp
+from gossip_hvd.torch.core.device import kernel_check
+from gossip_hvd.torch.core.device.device_memory import DeviceMemory
 from gossip_hvd.torch.core.reduction import reduction
 from gossip_hvd.transport.exchange import Exchange
 from gpu.gpt2 import Gpt2
@@ -55,7 +65,7 @@ LIMITS = [
     (batching, "MAX_BATCH"),
     *((layout, name) for name in ("LARGE", "CLUSTER", "MIN_BUCKET", "MAX_BUCKET")),
     *((reduction, name) for name in ("BUCKET", "MAX_BUCKET")),
-    (rounds, "LARGE_IF_ROUNDED"),
+    *((buckets, name) for name in ("SMALLEST_PART", "LARGE_IF_QUANTIZED", "BUCKET")),
 ]
 
 PACKAGE = os.path.dirname(gossip_hvd.__file__)
@@ -126,7 +136,7 @@ def counted(owner, name, around):
     return mock.patch.object(owner, name, lambda *a, **k: around(function, *a, **k))
 
 
-def patches(siblings):
+def patches(siblings, kept):
     def poll(function, self):
         with modes() if counting_now.is_set() else nullcontext():
             function(self)
@@ -149,6 +159,20 @@ def patches(siblings):
         count(collective=tensor.nbytes, calls=1)
         return function(tensor, *args, **kwargs)
 
+    def loop(function, *args):
+        count(on_host=1)
+        return function(*args)
+
+    def keep(function, self, what):
+        kept.append((tensor := function(self, what)).nbytes)
+        return tensor
+
+    yield from (counted(host, name, loop) for name in ("find_peaks", "encode", "average", "decode"))
+    yield from (counted(DeviceMemory, name, keep) for name in ("allocate", "to_device"))
+    if find_spec("triton"):
+        launch = "gossip_hvd.allreduce.launches._Launcher._launch"
+        yield mock.patch(launch, side_effect=lambda *_: count(kernels=1))
+        yield mock.patch.object(kernel_check, "_fault", return_value="")
     yield counted(progress.ThreadProgress, "_poll", poll)
     yield counted(LazyStream, "__call__", queue)
     yield counted(Exchange, "_post", post)
@@ -158,8 +182,6 @@ def patches(siblings):
 def smaller_limits(factor):
     for module, name in LIMITS:
         yield mock.patch.object(module, name, getattr(module, name) // factor)
-    least = (1 << 20) // factor
-    yield mock.patch.object(rounds, "pipelined_chunk", lambda of: max(least, of.nbytes // 64))
 
 
 def await_flights(gossip):
@@ -178,14 +200,17 @@ def measure(shrink, node_size, times, option):
     net = (Noisy(*shapes) if shapes else Gpt2(shrink, 1 if skips else 12)).to(dtype)
     model = torch.nn.parallel.DistributedDataParallel(net)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, foreach=True)
-    how = OPTIONS[option] | ({"timing": "backward"} if "backward" in variants else {})
-    if "recipe" not in how and shrink > 1:
+    named = {name: {"method": row.method} for name, row in ALL_REDUCES.items()}
+    how = (named | OPTIONS | {"host": {"method": None}})[option] | (
+        {"timing": "backward"} if "backward" in variants else {}
+    )
+    if not how.keys() & {"recipe", "method"} and shrink > 1:
         how = {**how, "chunk_bytes": (1 << 22) // shrink**2 // times}
     with a_card():
         gossip = ddp.attach(model, optimizer, node_size=node_size or None, **gossiping(how))
     data = torch.Generator().manual_seed(ddp.rank())
     with ExitStack() as stack:
-        for patch in patches(gossip._model.engine.ctx.siblings):
+        for patch in patches(gossip._model.engine.ctx.siblings, kept := []):
             stack.enter_context(patch)
         for step in range(steps):
             optimizer.zero_grad()
@@ -212,6 +237,9 @@ def measure(shrink, node_size, times, option):
     weights = torch.cat([p.detach().flatten() for p in model.parameters()]).view(torch.uint8)
     facts = {"model": len(weights), "checksum": zlib.crc32(weights.numpy())}
     facts |= {"node": gossip._model.engine.ctx.node, "node_size": gossip._model.engine.ctx.ranks}
+    if stages := gossip._model.engine.ctx.all_reducer.stages:
+        sizes, owned = [part.nbytes for part in stages._buckets.means], stages._buckets.owned
+        facts |= {"messages": sum(sizes), "terms": sum(sizes[i] for i in owned), "kept": sum(kept)}
     gossip.average_parameters()
     return {**most, **facts}
 

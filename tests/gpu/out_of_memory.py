@@ -12,10 +12,8 @@ from test_torch_device import CPU, Nodes
 
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.compression.modulo import WIDTHS
-from gossip_hvd.compression.scaled import Scaled
 from gossip_hvd.methods import Gossip
 from gossip_hvd.methods.plan import WEIGHTS
-from gossip_hvd.torch.core.device import scaled
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
 from gossip_hvd.torch.core.device.host_fallback import HostFallback, _concatenate_on_host
 from gossip_hvd.torch.core.device.modulo import DeviceModulo, Quantizer
@@ -67,24 +65,6 @@ def check_every_allocation_of_a_batch(device, wire, dtype):
     assert allocations > 20
 
 
-def check_every_allocation_of_a_mean(device):
-    def upload(arrays):
-        return _concatenate_on_host(arrays).to(device)
-
-    quantizer = scaled.ScaledQuantizer(Scaled(4), "float32", upload)
-    for allocations in itertools.count(1, 3):
-        quantizer.fallback = HostFallback(device)
-
-        def queue(work, allocations=allocations):
-            with full_after(allocations):
-                return Event(bool, bool, [work()])
-
-        assert not scaled.first_difference(quantizer, queue), allocations
-        if not quantizer.fallback.was_needed:
-            break
-    assert allocations > 20
-
-
 def check_rounds(device, timing, *places):
     def after_two_steps(where):
         nodes = Nodes(where, Gossip("ring"), timing, node_size=1, wire_dtype="int4")
@@ -106,7 +86,6 @@ def check_rounds(device, timing, *places):
 def main():
     with strict_device.installed() as device:
         check_every_allocation_of_a_batch(device, "int6", "bfloat16")
-        check_every_allocation_of_a_mean(device)
         methods = [(DeviceModulo, name) for name in ("encode", "decode", "own_rows", "difference")]
         check_rounds(device, "atc", (DeviceMemory, "_pack"))
         check_rounds(device, "awc", (DeviceMemory, "_pack"), *methods)

@@ -17,10 +17,12 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from importlib.util import find_spec
 from typing import NamedTuple
 from unittest import mock
 
 import torch
+from interpreter import interpreted
 
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.torch.core.device import cuda
@@ -209,6 +211,8 @@ def a_card(*, holds_a_model: bool = True) -> Iterator[torch.device]:
         else:
             stack.enter_context(mock.patch.object(cuda, "streams_of", LazyStreams))
             stack.enter_context(late_handles())
+            if find_spec("triton"):
+                stack.enter_context(interpreted())
             yield torch.device("cpu")
 
 

@@ -61,7 +61,7 @@ class RecordingNodes(ElasticNodes):
     records: dict[tuple[int, str, int], Any]
 
     def resynchronize(self) -> Steps:
-        weights = self.engine.ctx.values.memory[WEIGHTS].view(np.float64)  # type: ignore[index]
+        weights = self.engine.ctx.values.memory[WEIGHTS].view(LAYOUT.fields[0].dtype)  # type: ignore[index]
         self.records[self._view.number, "before", self.engine.ctx.rank] = weights.copy()
         self.records[self._view.number, "trained", self.engine.ctx.rank] = self._trained
         yield from super().resynchronize()
@@ -109,7 +109,9 @@ class Training(Job):
         for slot in (WEIGHTS, *SLOTS):
             self.memories[rank][slot][...] = self.memories[source][slot]
         nodes = self.engines[source].membership
-        self.memories[rank][WEIGHTS].view(np.float64)[...] += 0 if nodes.steps_alike else OFFSET
+        self.memories[rank][WEIGHTS].view(LAYOUT.fields[0].dtype)[...] += (
+            0 if nodes.steps_alike else OFFSET
+        )
         self.engines[rank].membership.join_at(*nodes.counters)
         self.left[rank] = self.left[source]
         self.programs[rank] = self.program(rank, joins=True)
@@ -143,7 +145,7 @@ class Training(Job):
     def program(self, rank: int, joins: bool = False) -> Iterator[Any]:
         """The training loop of one rank, as a user would write it."""
         engine, memory = self.engines[rank], self.memories[rank]
-        slots = {name: memory[name].view(np.float64) for name in memory}
+        slots = {name: memory[name].view(LAYOUT.fields[0].dtype) for name in memory}
         node = rank // self.node_size % len(self.cluster.nodes)
         # With clipping, predictions are wrong.
         backward = Backward(engine, slots, 2.0 if self.timing == "backward" else None)
@@ -246,7 +248,9 @@ def run(name: str, timing: str, seed: int, fired: Counter[float] | None = None) 
         )
         return "none"  # The others may not continue, since a silent host may still work.
     assert len({one.tobytes() for one in weights}) == 1, f"{name}, {timing}, seed {seed}: differ"
-    assert np.abs(weights[0].view(np.float64)).max() < 10, f"{name}, {timing}, seed {seed}"
+    assert np.abs(weights[0].view(LAYOUT.fields[0].dtype)).max() < 10, (
+        f"{name}, {timing}, seed {seed}"
+    )
     for slot in SLOTS if job.row.method.needs.replicated else ():
         states = {job.memories[rank][slot].tobytes() for rank in job.living}
         assert slot == GRADIENTS or len(states) == 1, f"{name}, {timing}, seed {seed}: {slot}"

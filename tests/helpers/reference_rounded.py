@@ -52,13 +52,16 @@ class RoundedAllReduce(Dense):
     bits: int = 7
     seed: int = 0
     owners: Sequence[int] = ()
+    exact: Sequence[int] = ()  # the columns of scalars
 
     def reduce(self, G: Matrix) -> Matrix:
         if self.n == 1:
             return G
         owns = np.arange(self.n)[:, None] == np.array(self.owners)
         mean = np.where(owns, G, [self.Q(g, i) for i, g in enumerate(G)]).mean(axis=0)
-        return np.broadcast_to(sum(owns[j] * self.Q(mean, j) for j in range(self.n)), G.shape)
+        found = sum(owns[j] * self.Q(mean, j) for j in range(self.n))
+        found[self.exact] = G[:, self.exact].mean(axis=0)
+        return np.broadcast_to(found, G.shape)
 
     def Q(self, values: Matrix, node: int) -> Matrix:  # noqa: N802
         return rounded(values, self.bits, key_of(self.seed, self.t, node))
@@ -87,6 +90,7 @@ class RotatedAllReduce(Dense):
     bits: int = 4
     seed: int = 0
     pieces: Sequence[tuple[int, int, int]] = ()
+    exact: Sequence[int] = ()
 
     def reduce(self, G: Matrix) -> Matrix:
         if self.n == 1:
@@ -96,6 +100,7 @@ class RotatedAllReduce(Dense):
             keys = [key_of(self.seed, self.t, i) + start for i in range(self.n)]
             sent = [g if i == j else self.Q(g, k, keys[i]) for i, g in enumerate(G[:, start:stop])]
             found[:, start:stop] = self.Q(np.mean(sent, axis=0), k + 1, keys[j])
+        found[:, self.exact] = G[:, self.exact].mean(axis=0)
         return found
 
     def Q(self, x: Matrix, bits: int, key: int) -> Matrix:  # noqa: N802

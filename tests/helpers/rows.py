@@ -78,6 +78,7 @@ SIZES = {1: (2,), 2: (1, 2), 3: (2, 1, 1), 4: (2, 2, 2, 2), 5: (1, 2, 1, 3, 1), 
 
 SHAPE = ((5, "a"), (9, "a"), (30, "b"), (2, "b"), (17, "c"), (1, "c"))
 LAYOUT = Layout.blocks([Field(f"p{i}", "float64", k, 8, b) for i, (k, b) in enumerate(SHAPE)])
+SCALARS = [at // 8 for at, f in zip(LAYOUT.offsets, LAYOUT.fields, strict=True) if f.size == 1]
 SEGMENT_OF = [
     next(i for i, s in enumerate(LAYOUT.segments) if s.start <= byte < s.stop)
     for byte in range(0, LAYOUT.nbytes, 8)
@@ -124,7 +125,9 @@ def two_graphs(X: Any, **more: Any) -> Dense:
 def rounded_mean(X: Any, **more: Any) -> Dense:
     cells = LAYOUT.part_grid(len(X), SIZES[len(X)]).chunks
     owners = [cell.unit for cell in cells for _ in range(cell.nbytes // 8)]
-    return reference_rounded.RoundedAllReduce(X, SEGMENT_OF, seed=SEED, owners=owners, **more)
+    return reference_rounded.RoundedAllReduce(
+        X, SEGMENT_OF, seed=SEED, owners=owners, exact=SCALARS, **more
+    )
 
 
 def rotated_mean(X: Any, **more: Any) -> Dense:
@@ -135,7 +138,9 @@ def rotated_mean(X: Any, **more: Any) -> Dense:
         for start, stop in tensors
         if start < cell.stop and cell.start < stop
     ]
-    return reference_rounded.RotatedAllReduce(X, SEGMENT_OF, seed=SEED, pieces=pieces, **more)
+    return reference_rounded.RotatedAllReduce(
+        X, SEGMENT_OF, seed=SEED, pieces=pieces, exact=SCALARS, **more
+    )
 
 
 def uneven_push(n: int, seed: int, round: int, segment: int) -> Any:

@@ -12,8 +12,8 @@ from dataclasses import replace
 import pytest
 from virtual_steps import TimedJob
 
+from gossip_hvd.allreduce.buckets import Buckets
 from gossip_hvd.engine.flights.flight import Flight
-from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.transport import EAGER, FAR, estimator, flows, traffic
 from gossip_hvd.transport.exchange import Exchange
 from gossip_hvd.transport.virtual_network import VirtualNetwork
@@ -58,7 +58,7 @@ def test_a_small_all_reduce_is_faster_if_its_requests_do_not_queue_behind_data(m
     job = TimedJob(4, bandwidth=5e5, nbytes=96_000, compute=0.3, method="allreduce")
     job = replace(job, warm_up=1, steps=2, poll_interval=4e-3)
     seconds = job.step_seconds()
-    monkeypatch.setattr(RankContext, "has_small_parts", False)
+    monkeypatch.setattr(Buckets, "has_one_part_a_node", False)
     assert seconds < 0.93 * job.step_seconds()
 
 

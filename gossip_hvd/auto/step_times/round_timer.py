@@ -11,7 +11,7 @@ from statistics import median
 from gossip_hvd.auto.step_times.measurements import RankSamples, RoundTimes, StepSample
 from gossip_hvd.auto.step_times.processor import CpuTimes, cpu_times, this_processor
 from gossip_hvd.buffer.device import DeviceStep, Stopwatch
-from gossip_hvd.engine.flights.flight import Flight
+from gossip_hvd.engine.flights.in_flight import InFlight
 
 KEPT = 32
 """Rounds whose times are kept."""
@@ -85,7 +85,7 @@ class RoundTimer:
         yield
         self._own_work += self.clock() - began
 
-    def round_begins(self, early: Flight | None, polled: float) -> None:
+    def round_begins(self, early: InFlight | None, polled: float) -> None:
         """Note that a round is due; a wait for the host library counts as a part of it.
 
         Args:
@@ -108,8 +108,8 @@ class RoundTimer:
         if early is not None:
             # Not their sum: the time of the hooks includes their own waits for a core.
             self._own_work = max(self._own_work, self._queued_for_sending())
-            stage = early.stages[0]  # A loop that cannot be predicted leaves the chunks waiting.
-            self._overlaps = 2 * len(stage.waiting) <= len(stage.chunks)
+            # A loop that cannot be predicted leaves the chunks waiting.
+            self._overlaps = 2 * len(early.unadmitted) <= early.sent_chunks
 
     def _queued_for_sending(self) -> float:
         """Return how much longer than usual the program has waited for a core while it sent.

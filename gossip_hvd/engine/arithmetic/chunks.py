@@ -18,14 +18,14 @@ from typing import Any, Literal
 import numpy as np
 
 from gossip_hvd.buffer.device import Event
-from gossip_hvd.buffer.layout import ALIGN, LARGEST_MESSAGE, Chunk, Layout, Span
-from gossip_hvd.buffer.memory import Bytes, PlainMemory
+from gossip_hvd.buffer.layout import ALIGN, LARGEST_MESSAGE, Chunk, Layout
+from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, accumulator, dtype_of
 from gossip_hvd.compression.codec import CODECS, Codec, Plain
 from gossip_hvd.compression.relative import RelativeCodec
 from gossip_hvd.compression.rows import RowGrid, Rows
 from gossip_hvd.errors import unknown
-from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, VARIANCE, WEIGHTS, Transfer
+from gossip_hvd.methods.plan import MOMENTUM, VARIANCE, WEIGHTS, Transfer
 from gossip_hvd.transport.exchange import Message
 
 Key = tuple[str, int]
@@ -73,18 +73,22 @@ def codec_of(wire_dtype: str | None, slot: str, chunk: Chunk) -> Codec:
 def mean_codec(
     name: str | Codec | None, chunks: Sequence[Chunk], layout: Layout | None
 ) -> Codec | None:
-    """The codec of one message with neighbouring chunks in a stage; None if it names none.
+    """The codec of one message with neighbouring chunks in a stage; None if it names none."""
+    codec = named_mean_codec(name)
+    return codec.fitted(chunks, layout) if codec and chunks else None
+
+
+def named_mean_codec(name: str | Codec | None) -> Codec | None:
+    """Return the codec that a stage of a mean names; None if it names none.
 
     Raises:
         ConfigError: if a mean has no such codec.
     """
-    if name is None or not chunks:
-        return None
-    if isinstance(name, Codec):
-        return name.fitted(chunks, layout)
+    if name is None or isinstance(name, Codec):
+        return name
     if name not in CODECS or CODECS[name].relative:
         raise unknown("codec of a mean", name, [n for n, c in CODECS.items() if not c.relative])
-    return CODECS[name].fitted(chunks, layout)
+    return CODECS[name]
 
 
 @dataclass(slots=True, eq=False)
@@ -300,48 +304,16 @@ class Arena:
         return self._memory[start : start + self._sizes[key]]
 
 
-class RangeCopy(PlainMemory):
-    """A copy of some addresses of the gradients."""
-
-    def __init__(self, span: Span, memory: Bytes) -> None:
-        memory[...] = 0
-        super().__init__({GRADIENTS: memory})
-        self._start = span.start
-
-    def stretch(self, slot: str, start: int, stop: int) -> Bytes:
-        """The bytes of these addresses, which lie in its range."""
-        return self[slot][start - self._start : stop - self._start]
-
-    def read(self, slot: str, start: int, stop: int, out: Bytes) -> None:
-        """Copy from the range."""
-        out[...] = self.stretch(slot, start, stop)
-
-    def write(self, slot: str, start: int, stop: int, values: Bytes) -> None:
-        """Copy into the range."""
-        self.stretch(slot, start, stop)[...] = values
-
-    def of(self, chunk: Chunk) -> Bytes:
-        """The bytes of a chunk."""
-        return self.stretch(GRADIENTS, chunk.start, chunk.stop)
-
-
 class Buffers:
     """The staging memory of one flight; flights that follow each other share it."""
 
     def __init__(self) -> None:
         self.incoming, self.outgoing = Arena(), Arena()
-        self._copy: RangeCopy | None = None
 
     @cached_property
     def second(self) -> Buffers:
         """Those of a second stage that runs beside the first."""
         return Buffers()
-
-    def copy_of(self, span: Span, allocate: Callable[[int], Bytes]) -> RangeCopy:
-        """Memory for these addresses of the gradients, which are the same in every round."""
-        if self._copy is None:
-            self._copy = RangeCopy(span, allocate(span.nbytes))
-        return self._copy
 
     def lay(self, incoming: Mapping[Key, int], outgoing: Mapping[Key, int]) -> None:
         """See ``Arena.lay``."""

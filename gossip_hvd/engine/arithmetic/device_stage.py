@@ -115,9 +115,6 @@ class DeviceStage(ChunkApplier):
 
     # Sending -----------------------------------------------------------------------------------
 
-    def keep(self, states: Batch, source: DeviceSource | None) -> None:
-        """Note admitted chunks that this rank does not send; gossip reads them when it mixes."""
-
     def fetch(
         self, states: Batch, source: DeviceSource | None
     ) -> Iterator[tuple[Batch, Event | None]]:

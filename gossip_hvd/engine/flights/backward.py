@@ -21,7 +21,7 @@ from typing import Any, Protocol
 
 from gossip_hvd.buffer.device import Stopwatch
 from gossip_hvd.buffer.layout import MIN_BUCKET, Chunk, Layout
-from gossip_hvd.buffer.memory import Bytes, Memory
+from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import WEIGHTS, Round
 
@@ -69,22 +69,11 @@ def gossips_early(method: Method, plan: Round) -> bool:
     return method.overlaps(plan) and [stage.rule for stage in plan.stages] == ["mix"]
 
 
-def interleaves(method: Method) -> bool:
-    """Return whether the parts of a method's means are interleaved in stripes.
-
-    Backward finishes the model from its end, so a contiguous part would load one node's link while
-    the others are idle. All timings use the stripes, to have the same bits.
-    """
-    return method.needs.replicated and method.standard_mixing
-
-
-def pipelined_chunk(layout: Layout) -> int:
-    """Return the bytes of an all-reduce's largest chunk; its second stage lags by one chunk."""
-    return max(1 << 20, layout.nbytes // 64)
-
-
 class Source(Protocol):
-    """Gives the engine what an adapter knows during backward; any thread may call it."""
+    """Gives the engine what an adapter knows during backward; any thread may call it.
+
+    For an all-reduce it is also an ``allreduce.stages.EarlyGradients``.
+    """
 
     @property
     def intact(self) -> bool:
@@ -98,9 +87,6 @@ class Source(Protocol):
 
     def read(self, chunk: Chunk, out: Bytes) -> None:
         """Write the predicted weights of a chunk; padding is zero."""
-
-    def gradients(self, chunks: Sequence[Chunk]) -> Memory:
-        """Return a memory that has these chunks' gradients in place, also after backward."""
 
 
 class DeviceSource(Source, Protocol):

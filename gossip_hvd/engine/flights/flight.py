@@ -1,53 +1,32 @@
-"""Runs one round on one rank: its chunks are admitted, travel, are applied, and reach the node.
+"""Runs a round of gossip on one rank: its chunks are sent, applied, and passed to the node.
 
-    admit ─► stage 0 ─► stage 1 ─► (copy back) ─► gather in the node
+    admit ─► stage 0 ─► stage 1 ─► gather in the node
 
 Each chunk goes this way by itself. ``RoundRunner`` makes two calls, ``admit_remaining`` and then
 ``start_applying``, and polls; ``flight_state.py`` has the states through which these lead, and
 ``timing.py`` says when each timing makes the calls.
 
-The two stages of a mean of gradients run at the same time (``arithmetic/means.py``).
-The stages of other rounds follow each other and share their buffers, which saves a shard of memory.
-
-A flight never gives up. If a peer is gone, the wire raises an error, the caller's wait times out,
-or a fault-tolerant job drops the flight (``anywhere/elastic/engine.py``).
+The two stages of a sparse sum run at the same time. Those of other rounds follow each other and
+share their buffers, which saves a shard of memory.
 """
 
 from __future__ import annotations
 
 import math
-from collections import deque
-from collections.abc import Iterable, Sequence
-from dataclasses import replace
-from typing import cast
+from collections.abc import Sequence
 
-from gossip_hvd.buffer.device import Event
-from gossip_hvd.buffer.layout import Chunk, Span
+from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import PlainMemory
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.arithmetic.chunks import Buffers, RangeCopy, SentSnapshot, pageable
-from gossip_hvd.engine.arithmetic.device_mean import averages_on_device
-from gossip_hvd.engine.arithmetic.gradient_range import GradientRange
-from gossip_hvd.engine.flights.backward import BATCH, SHARDED, DeviceSource, ReadyChunks, Source
+from gossip_hvd.engine.arithmetic.chunks import Buffers, SentSnapshot
+from gossip_hvd.engine.flights.backward import SHARDED, ReadyChunks, Source
 from gossip_hvd.engine.flights.flight_state import FlightState
-from gossip_hvd.engine.flights.gather import DeviceGather, Gather, gather_for
-from gossip_hvd.engine.flights.gradient_copy import GradientCopy
+from gossip_hvd.engine.flights.gather import DeviceGather, Gather, changed_by, gather_for
+from gossip_hvd.engine.flights.in_flight import InFlight
 from gossip_hvd.engine.flights.late_sends import DetachedStage
 from gossip_hvd.engine.flights.spec import RoundSpec
 from gossip_hvd.engine.flights.stage import Final, StageRun
-from gossip_hvd.engine.progress import LONGEST_PAUSE
 from gossip_hvd.failures.waits import Facts
-from gossip_hvd.transport import Wire, poll_pause
-from gossip_hvd.transport.exchange import Message
-
-VERBS = {
-    "receive": "waits for data from",
-    "direct receive": "waits for the answer of",
-    "send": "waits to send to",
-    "direct send": "waits to send to",
-    "reported send": "waits to send to",
-    "request": "waits for the request of",
-}
 
 SMALL_ROUND = 1 << 20
 """Bytes, sent and received, that the sockets hold between two polls however far apart these are."""
@@ -55,12 +34,8 @@ SMALL_ROUND = 1 << 20
 RELAXED_PAUSE = 4e-3
 """Seconds between two polls of a small round, if nobody waits for it before the next step."""
 
-_pinned_wires: dict[int, Wire] = {}
-"""Keeps alive the wires of rounds that have started during backward. If an optimizer is deleted
-before its step, receives stay posted, so the next optimizer must not get that communicator."""
 
-
-class Flight:
+class Flight(InFlight):
     """Holds the state of one round on one rank, and moves its chunks through the stages.
 
     Args:
@@ -71,66 +46,26 @@ class Flight:
     Attributes:
         state: how far it is. A round without stages begins in ``GATHERING``.
         stages: those that have begun.
-        ready: finds the chunks whose gradients are ready, which ``poll`` admits.
     """
 
     def __init__(self, spec: RoundSpec, buffers: Buffers, source: Source | None = None) -> None:
+        super().__init__(spec)
         ctx, plan, rules = spec.ctx, spec.plan, spec.rules
-        self.spec, self.buffers = spec, buffers
-        self._rules, self._values, self._record = rules, ctx.values, ctx.record
+        self.buffers, self._rules = buffers, rules
         self.state = FlightState.ADMITTING if plan.stages else FlightState.GATHERING
         self.stages: list[StageRun] = []
-        self._final: deque[tuple[str, Chunk]] = deque()
+        self._final: list[tuple[str, int]] = []
         self._gather: Gather | DeviceGather | None = None
-        self._device = ctx.values.device
-        self._range = GradientRange(spec) if spec.quantizes_gradients else None
-        self._record.mark("round", spec.sequence, plan.number, plan)
-        is_mean_on_gpu = self._device is not None and spec.averages_gradients
-        on_host = is_mean_on_gpu and not averages_on_device(spec)
-        self._copies = on_host or (rules.defers_mean and ctx.spread)
-        memory = self._allocate_copy() if self._copies else None
-        self._stage_spec = spec if memory is None else replace(spec, ctx=ctx.on(memory))
-        self._gathers_copy = self._copies and ctx.spread
-        if self._gathers_copy:
-            self._gather = Gather(self._stage_spec.ctx, plan, spec.sequence)
         if plan.stages:
-            self._begin_stage(buffers)
+            self.sent_chunks = len(self._begin_stage(buffers).chunks)
         if spec.pipelined:
             self._begin_stage(buffers.second)
-        for stage in self._stages_requested_at_once(source):
-            stage.request(sorted(stage.waiting, reverse=True))
-        self._copy: GradientCopy | None = None
-        if memory is not None:
-            copied = ctx.grid(plan.stages[0].grid).chunks if ctx.spread else self.unadmitted
-            self._copy = GradientCopy(memory, ctx.values, copied)
+        # A later request queues behind this rank's own data, and a link with latency then pauses.
+        if rules.sends_prediction and ctx.wire.fragment and ctx.wire_dtype is None:
+            for stage in self.stages:
+                stage.request(sorted(stage.waiting, reverse=True))
         budget = SHARDED * ctx.layout.nbytes if ctx.sharded and rules.sends_prediction else math.inf
         self.ready = ReadyChunks(ctx.layout, self.unadmitted, source, budget) if source else None
-        if rules.starts_in_backward:
-            _pinned_wires[id(self)], self._record.early = ctx.wire, spec.sequence
-
-    def _stages_requested_at_once(self, source: Source | None) -> list[StageRun]:
-        if self._requests_at_once(source):
-            return self.stages
-        # A mean leaves its owner only after this rank's term, so its receive is never too late.
-        return [stage for stage in self.stages[:1] if stage.exchange.requests_once]
-
-    def _requests_at_once(self, source: Source | None) -> bool:
-        """Return whether all chunks are requested at the start of backward, on an idle link.
-
-        A later request queues behind this rank's own data. Then a link with latency pauses, and a
-        mean whose parts are single chunks loses all that backward could hide.
-        """
-        ctx = self.spec.ctx
-        if self.spec.averages_gradients:
-            return source is not None and ctx.has_small_parts and not self._copies
-        return self._rules.sends_prediction and bool(ctx.wire.fragment) and ctx.wire_dtype is None
-
-    def _allocate_copy(self) -> RangeCopy:
-        # Over a network the gather is worth a copy of all shards, so that it overlaps too.
-        ctx = self.spec.ctx
-        own = Span(ctx.shard[0].start, ctx.shard[-1].stop)
-        span = Span(0, ctx.layout.nbytes) if ctx.spread else own
-        return self.buffers.copy_of(span, self._device.pinned if self._device else pageable)
 
     # The calls of its owner --------------------------------------------------------------------
 
@@ -155,27 +90,14 @@ class Flight:
         if previous.state >= FlightState.GATHERING:
             self.admit_remaining()
 
-    def await_gradients(self) -> None:
-        """Wait until a GPU has computed the backward pass that has returned on the host."""
-        if self.ready and self._device:
-            cast(DeviceSource, self.ready.source).wait()
-
-    def gradients_fit(self) -> bool:
-        """Return whether the codec can carry this rank's gradients; all chunks are admitted."""
-        if self._range is None:
-            return True
-        if not self.gradients_are_intact:
-            self._range.forget()
-        return self._range.fits(meanwhile=self.poll)
-
     def start_applying(self) -> None:
         """Apply what has arrived to the model now, and let ``poll`` apply the rest."""
         if not self.stages:
             return
         spec, self.state = self.spec, self.state.to(FlightState.APPLYING)
-        if spec.ctx.siblings and not self._gather and self.touches_model:
-            discards = spec.keeps_own_values
-            self._gather = gather_for(spec.ctx, spec.plan, spec.sequence, discards=discards)
+        if spec.ctx.siblings and not self._gather:
+            shards, discards = changed_by(spec.ctx, spec.plan), spec.keeps_own_values
+            self._gather = gather_for(spec.ctx, shards, spec.sequence, discards=discards)
         self._deliver_final_chunks()
         for stage in self.stages:
             self._forward_chunks(stage, stage.start_applying())
@@ -204,63 +126,35 @@ class Flight:
             stage.stop_waiting()
         self._update_state()
 
-    def unpin_wire(self) -> None:
-        """Let the flight's wire be freed, once all messages are complete or the wire is closed."""
-        if _pinned_wires.pop(id(self), None) is not None:
-            self._record.early = None
-
     def detach_from_engine(self) -> bool:
-        """Release the tensors of a deleted engine; return whether the flight can still finish.
-
-        Peers wait for its messages. But nobody will admit the rest of a round from backward.
-        """
+        """See ``InFlight``."""
         if self._rules.ends_in_next_step:  # It sends copies, so the tensors may be freed.
-            self._values.memory = PlainMemory()
-        return not self._rules.starts_in_backward
+            self.spec.ctx.values.memory = PlainMemory()
+        return super().detach_from_engine()
 
     # The way of a chunk ------------------------------------------------------------------------
 
-    def _admit_ready_chunks(self) -> None:
-        if self.ready and self.ready.fields:
-            nbytes = math.inf if self._device else max(BATCH, self.spec.ctx.batch)
-            for batch in self.ready.batches(nbytes):
-                self._admit_chunks(batch, self.ready.source)
-                self._advance()
-
     def _admit_chunks(self, chunks: Sequence[Chunk], source: Source | None = None) -> None:
-        """Give chunks to the first stage; ``source`` has their values, if memory does not."""
-        parts: Iterable[tuple[Sequence[Chunk], Event | None]] = [(chunks, None)]
-        if self._copy is not None:
-            parts = parts if self.spec.ignored else self._copy.fill(chunks, source)
-            source = None
-        elif source and self.spec.averages_gradients and not self._device:
-            gradients = self.spec.ctx.on(source.gradients(chunks)).values
-            if self._range is not None:
-                self._range.read_chunks(gradients.memory, chunks)
-            self.spec.early_gradients.update((chunk.index, gradients) for chunk in chunks)
-            source = None
-        for part, copied in parts:
-            indices = [chunk.index for chunk in part]
-            if self.spec.pipelined:  # Later a request for a mean would queue behind bulk data.
-                self.stages[1].request(indices)
-            self._admit_to_stage(self.stages[0], indices, source, copied)
+        indices = [chunk.index for chunk in chunks]
+        if self.spec.pipelined:  # Later a request for a sum would queue behind bulk data.
+            self.stages[1].request(indices)
+        self._admit_to_stage(self.stages[0], indices, source)
 
     def _admit_to_stage(
         self,
         stage: StageRun,
         indices: Sequence[int],
         source: Source | None = None,
-        copied: Event | None = None,
     ) -> None:
         # Observers count a chunk's time from now on; until then the link may be idle.
         for index in indices if self._rules.starts_in_backward else ():
             self._record("ready", self.spec.sequence, stage.index, index)
-        self._forward_chunks(stage, stage.admit(indices, source, copied))
+        self._forward_chunks(stage, stage.admit(indices, source))
 
     def _begin_stage(self, buffers: Buffers) -> StageRun:
-        stage = StageRun(self._stage_spec, len(self.stages), buffers, self.notes)
+        stage = StageRun(self.spec, len(self.stages), buffers, self.notes)
         self.stages.append(stage)
-        if self._copies or self.state >= FlightState.APPLYING:  # A copy may change at any time.
+        if self.state >= FlightState.APPLYING:
             self._forward_chunks(stage, stage.start_applying())
         return stage
 
@@ -276,10 +170,7 @@ class Flight:
         if self._gather is not None:
             if self.state is FlightState.GATHERING:  # Some chunks take no part in the last stage.
                 self._gather.release_all()
-            gathered = self._gather.poll()
-            if self._gathers_copy:
-                self._final += gathered
-                self._deliver_final_chunks()
+            self._gather.poll()
             self._update_state()
         if self.state is FlightState.GATHERING and (self._gather is None or self._gather.done):
             self.state = self.state.to(FlightState.DONE)
@@ -292,21 +183,16 @@ class Flight:
             if (indices := [state.key[1] for state in final]) and self.spec.pipelined:
                 self._admit_to_stage(self.stages[1], indices)
             return
-        grid = self.spec.plan.stages[-1].grid
         for state in final:
-            self._final.append((state.slot, state.format.place))
-            if self._gather is not None and self.state < FlightState.APPLYING:
-                self._gather.release(grid, *state.key)
+            self._final.append(state.key)
             self._deliver_final_chunks()
 
     def _deliver_final_chunks(self) -> None:
-        """Once the model may change, copy final chunks into it, and send them to the node."""
-        while self._final and self.state >= FlightState.APPLYING:
-            slot, chunk = self._final.popleft()
-            written = self._copy.write_back(chunk) if self._copy and self.touches_model else [chunk]
-            if self._gather is not None:
-                for one in written:
-                    self._gather.release(self.spec.plan.stages[-1].grid, slot, one.index)
+        """Once the model may change, send the chunks that are final to the node."""
+        if self._gather is not None:
+            final, self._final = self._final, []
+            for key in final:
+                self._gather.release(self.spec.plan.stages[-1].grid, *key)
 
     # How far it is -----------------------------------------------------------------------------
 
@@ -341,43 +227,22 @@ class Flight:
     def poll_interval(self) -> float:
         """Seconds by which a poll may be late without delaying the flight; 0 if it is urgent."""
         wire = self.spec.ctx.wire
+        usual = 0.0 if self._gather else self._pause_on_long_link
         if sum(stage.nbytes for stage in self.stages) > SMALL_ROUND:
-            return self._pause_on_long_link
+            return usual
         if self._rules.ends_in_next_step:
             return RELAXED_PAUSE
         if not (self._rules.sends_prediction and wire.fragment):
-            return self._pause_on_long_link
+            return usual
         # Fragments need no handshake, and a window of requests lasts for several round trips.
         has_more_to_send = self.stages[0].awaits_device or (self.ready and self.ready.fields)
         return 0.0 if has_more_to_send else wire.round_trip / 2
-
-    @property
-    def _pause_on_long_link(self) -> float:
-        """Seconds between two polls, in which the link carries at most one fragment.
-
-        It is 0 on a short or fast link, and while a GPU or the node's other ranks need polls too.
-        """
-        ctx = self.spec.ctx
-        if self._device or self._gather or not (rate := ctx.asking.link.rate):
-            return 0.0
-        pause = min(poll_pause(ctx.wire.round_trip), ctx.wire.fragment / rate)
-        return pause if pause > LONGEST_PAUSE else 0.0
 
     @property
     def unadmitted(self) -> list[Chunk]:
         """The chunks that have not been admitted."""
         waiting = self.stages[0].waiting.values() if self.stages else ()
         return [states[0].format.place for states in waiting]
-
-    @property
-    def gradients_are_intact(self) -> bool:
-        """Whether, after backward, the gradients are still those that left during it."""
-        return self.ready is None or self.ready.source.intact
-
-    @property
-    def touches_model(self) -> bool:
-        """Whether the flight reads or writes the model's memory from now on."""
-        return not (self.spec.averages_gradients and self.spec.ignored)
 
     @property
     def notes(self) -> dict[int, Array]:
@@ -389,38 +254,14 @@ class Flight:
         """What a delayed flight has sent; a checkpoint saves it."""
         return self.stages[0].sent_snapshot if self.stages else SentSnapshot.of(self.spec.note, [])
 
-    def moved(self) -> int:
-        """Return a number that changes with every event; a wait for it watches this."""
-        return self._record.count
-
     def facts(self) -> Facts:
-        """Describe which message of which peer the flight waits for; a timeout reports this."""
-        spec, ctx, record = self.spec, self.spec.ctx, self._record
+        """See ``InFlight``."""
+        if not self.stages:
+            return Facts(f"{self.spec.where}: nothing outstanding", round=self.spec.plan.number)
         current = next((s for s in self.stages if not (s.detached or s.exchange.done)), None)
-        waiting: list[tuple[str, Message]] = [
-            *(current.exchange.outstanding() if current else ()),
-            *(self._gather.outstanding() if self._gather and not current else ()),
-        ]
-        if not waiting and any(stage.awaits_device for stage in self.stages):
-            return Facts(f"{spec.where}: waits for its GPU", round=spec.plan.number)
-        if not waiting:
-            return Facts(f"{spec.where}: nothing outstanding", round=spec.plan.number)
-        # Name a message that has a segment, if there is one: notes have none.
-        what, message = next((e for e in waiting if e[1].chunk_index >= 0), waiting[0])
+        of_node = self._gather.outstanding() if self._gather and not current else []
+        waiting = current.exchange.outstanding() if current else of_node
         index = current.index if current else len(self.stages)
-        stage = spec.plan.stages[min(index, len(self.stages) - 1)]
-        grid = ctx.grid(stage.grid)
-        chunk = message.chunk_index
-        segment = grid.units[grid.chunks[chunk].unit] if chunk >= 0 else "-"
-        nbytes = sum(m.data.nbytes for _, m in waiting)
-        return Facts(
-            f"{spec.where}, stage {index} ({stage.rule}), segment {segment!r}: {VERBS[what]} rank "
-            f"{message.peer} (node {ctx.cluster.node_of(message.peer)}); "
-            f"{len(waiting)} messages outstanding ({nbytes} bytes), so far "
-            f"{record.bytes_received} bytes received and {record.bytes_sent} sent",
-            tuple(dict.fromkeys(m.peer for _, m in waiting)),
-            spec.plan.number,
-            segment,
-            record.key,
-            spec.sequence,
-        )
+        grid = self.spec.ctx.grid(self.spec.plan.stages[min(index, len(self.stages) - 1)].grid)
+        gpu = any(stage.awaits_device for stage in self.stages)
+        return self._facts_of(waiting, index, grid, gpu=gpu)

@@ -8,7 +8,7 @@ to device by the node's collective (``DeviceGather``).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -25,6 +25,9 @@ from gossip_hvd.methods.plan import SHARED_SLOTS, Round
 from gossip_hvd.transport.exchange import Exchange, Message, tag_of
 
 NOTHING: Bytes = np.empty(0, np.uint8)
+
+Shards = Sequence[tuple[str, str, Chunk, int]]
+"""For every chunk that a round changes in a node: its grid, its slot, and the rank that has it."""
 
 WINDOW = 1 << 23
 """Bytes of chunks in several pieces that are received at once."""
@@ -44,20 +47,20 @@ class Gather:
 
     Args:
         ctx: this rank's.
-        round_: its transfers tell which units change.
+        shards: the chunks that change.
         sequence: of the flight.
         discards: whether this rank keeps its own values, and only lets the siblings' arrive.
     """
 
     def __init__(
-        self, ctx: RankContext, round_: Round, sequence: int, *, discards: bool = False
+        self, ctx: RankContext, shards: Shards, sequence: int, *, discards: bool = False
     ) -> None:
         self._ctx, self._sequence, self._discards = ctx, sequence, discards
         self._mine: dict[tuple[str, str, int], Chunk] = {}
         self._pieces: deque[Gathered] = deque()
         self._window = WINDOW
         in_place: list[Gathered] = []
-        for grid, slot, chunk, holder in _changed(ctx, round_):
+        for grid, slot, chunk, holder in shards:
             if holder == ctx.rank:
                 self._mine[grid, slot, chunk.index] = chunk
                 continue
@@ -134,17 +137,17 @@ class DeviceGather:
     """
 
     def __init__(
-        self, ctx: RankContext, round_: Round, sequence: int, device: Device, *, discards: bool
+        self, ctx: RankContext, shards: Shards, sequence: int, device: Device, *, discards: bool
     ) -> None:
         self._ctx, self._sequence, self._device, self._discards = ctx, sequence, device, discards
-        self._on_host = partial(Gather, ctx, round_, sequence, discards=discards)
+        self._on_host = partial(Gather, ctx, shards, sequence, discards=discards)
         self._instead: Gather | None = None
-        shards: dict[tuple[int, str], dict[tuple[int, int], Chunk]] = {}
-        for _, slot, chunk, holder in _changed(ctx, round_):
-            shards.setdefault((holder, slot), {})[chunk.start, chunk.stop] = chunk
+        of_holders: dict[tuple[int, str], dict[tuple[int, int], Chunk]] = {}
+        for _, slot, chunk, holder in shards:
+            of_holders.setdefault((holder, slot), {})[chunk.start, chunk.stop] = chunk
         self._unsent = deque(
             (holder, slot, batch)
-            for (holder, slot), chunks in sorted(shards.items())
+            for (holder, slot), chunks in sorted(of_holders.items())
             for batch in chunk_batches(chunks[span] for span in sorted(chunks))
         )
         self._running: deque[tuple[int, list[Chunk], Callable[[], bool]]] = deque()
@@ -219,22 +222,24 @@ class DeviceGather:
 
 
 def gather_for(
-    ctx: RankContext, round_: Round, sequence: int, *, discards: bool = False
+    ctx: RankContext, shards: Shards, sequence: int, *, discards: bool = False
 ) -> Gather | DeviceGather:
     """Return the gather that suits the model's memory; see ``Gather`` for the arguments."""
     if (device := ctx.values.device) is not None and device.can_broadcast:
-        return DeviceGather(ctx, round_, sequence, device, discards=discards)
-    return Gather(ctx, round_, sequence, discards=discards)
+        return DeviceGather(ctx, shards, sequence, device, discards=discards)
+    return Gather(ctx, shards, sequence, discards=discards)
 
 
-def _changed(ctx: RankContext, round_: Round) -> Iterator[tuple[str, str, Chunk, int]]:
-    """Yield the grid, slot and holder of every chunk that a round changes in this node."""
+def changed_by(ctx: RankContext, round_: Round) -> Shards:
+    """Return the chunks that a round changes in this node."""
     touched = dict.fromkeys(
         (stage.grid, t.slot, t.unit)
         for stage in round_.stages
         for t in (*stage.receives, *stage.sends)
         if t.slot in SHARED_SLOTS
     )
-    for grid, slot, unit in touched:
-        for chunk in ctx.grid(grid).by_unit[unit]:
-            yield grid, slot, chunk, ctx.holder(grid, chunk, ctx.node)
+    return [
+        (grid, slot, chunk, ctx.holder(grid, chunk, ctx.node))
+        for grid, slot, unit in touched
+        for chunk in ctx.grid(grid).by_unit[unit]
+    ]

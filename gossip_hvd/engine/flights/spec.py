@@ -6,16 +6,14 @@ from collections import defaultdict
 from dataclasses import dataclass
 from functools import cached_property
 
-from gossip_hvd.buffer.device import Event
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.engine.arithmetic.chunks import ChunkState, Key
+from gossip_hvd.engine.arithmetic.chunks import Key
 from gossip_hvd.engine.flights.backward import gossips_early
 from gossip_hvd.engine.flights.timing import rules_for
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.weights.values import Values
 from gossip_hvd.methods.contract import Method, State
-from gossip_hvd.methods.plan import GRADIENTS, Round
+from gossip_hvd.methods.plan import Round
 
 
 @dataclass(eq=False)
@@ -34,7 +32,7 @@ class RoundSpec:
             peers need theirs, but nothing is mixed.
         keeps_own_values: whether the ranks of the node may have different weights, as before a
             broadcast of what one has loaded. Then none takes the others' shards.
-        repeats_exactly: whether it replaces a quantized mean whose gradients were out of range.
+        may_be_discarded: whether it is a round of the method, on whose gradients ranks may vote.
         rules: what follows from its timing.
         predicted: whether it sends predictions of the values that it is applied to.
         late: whether it sends a snapshot, and is applied in difference form after a local step.
@@ -43,13 +41,8 @@ class RoundSpec:
         known_steps: those of the round before it.
         renews: whether applying a chunk may also fill its copy with what the next round sends.
         standard: whether the method's ``message`` and ``apply`` are those of ``Method``.
-        averages_gradients: whether it is a standard mean of gradients; see ``arithmetic/means.py``.
-        pipelined: whether its two stages run at the same time. Only a mean of gradients may be
-            received in place; any other would take one more shard of memory for this.
+        pipelined: whether its two stages run at the same time, as those of a sparse sum do.
         messages: of a sparse sum, by stage and chunk, those of each node, this one included.
-        early_gradients: by chunk, where backward has left its gradients, until they have been read.
-        terms: by chunk, the first stage of a mean of gradients, from its arrival until its sum.
-        kept_on_device: by chunk, those of its batch, and a GPU's copy of their gradients.
     """
 
     ctx: RankContext
@@ -61,7 +54,7 @@ class RoundSpec:
     note: Array
     ignored: bool = False
     keeps_own_values: bool = False
-    repeats_exactly: bool = False
+    may_be_discarded: bool = False
 
     def __post_init__(self) -> None:
         self.rules = rules_for(self.timing, self.plan)
@@ -74,18 +67,8 @@ class RoundSpec:
         self.standard = self.predicted or self.method.standard_mixing
         if self.ctx.bucket and not self.standard:  # It is as plain as if it had been predicted.
             self.standard = gossips_early(self.method, self.plan)
-        plan = self.plan
-        self.averages_gradients = self.standard and plan.is_mean and plan.slots == (GRADIENTS,)
-        self.pipelined = self.averages_gradients or (plan.sparse and len(plan.stages) == 2)
-        self.early_gradients: dict[int, Values] = {}
-        self.terms: dict[int, ChunkState] = {}
-        self.kept_on_device: dict[int, tuple[list[int], Event]] = {}
+        self.pipelined = self.plan.sparse and len(self.plan.stages) == 2
         self.messages: dict[tuple[int, Key], dict[int, Bytes]] = defaultdict(dict)
-
-    @property
-    def quantizes_gradients(self) -> bool:
-        """Whether it is a standard mean of gradients in 8 bits or fewer."""
-        return self.averages_gradients and (self.plan.stages[0].bits or 32) <= 8
 
     @cached_property
     def has_pure_receivers(self) -> bool:

@@ -31,14 +31,11 @@ from gossip_hvd.engine.arithmetic.chunks import (
     ChunkMessage,
     ChunkState,
     Key,
-    RangeCopy,
     SentSnapshot,
     aligned,
 )
 from gossip_hvd.engine.arithmetic.coders import Outbox, coders_of
-from gossip_hvd.engine.arithmetic.device_mean import DeviceMean
 from gossip_hvd.engine.arithmetic.device_stage import DeviceStage
-from gossip_hvd.engine.arithmetic.means import GradientCoder, GradientMean
 from gossip_hvd.engine.flights.backward import DeviceSource, Source
 from gossip_hvd.engine.flights.spec import RoundSpec
 from gossip_hvd.engine.rank_context import RankContext
@@ -48,9 +45,6 @@ from gossip_hvd.transport.messages import Expected
 
 Final = Iterator[ChunkState]
 """Does some work, and yields each chunk as soon as the stage will not change it any more."""
-
-MEANS_IN_A_POLL = 1 << 22
-"""Bytes of means that are written to the gradients between two polls, so that the link goes on."""
 
 
 def chunks_of(ctx: RankContext, stage: Stage) -> dict[int, list[ChunkState]]:
@@ -107,7 +101,6 @@ class StageRun:
         self.waiting = dict(self.chunks)
         self.fetching: deque[tuple[list[ChunkState], Event]] = deque()
         self.open: dict[Key, ChunkState] = {}
-        self._unwritten: deque[ChunkState] = deque()  # means that have arrived during backward
         self.detached = False
         # A chunk's change is computed on arrival, unless applying it needs ŷ and r separately, or
         # the changes would take one more shard of a sharded model.
@@ -129,7 +122,6 @@ class StageRun:
             [message.peer for message in going],
             purpose=(spec.plan.number, stage.rule),
             all_to_all=stage.grid == "parts",
-            paced=self._needs_pacing(),
             order_timeout=ctx.asking.order_timeout(self.nbytes // 2) if spec.predicted else 0.0,
             fusible=(coming, going) if stage.sparse else ((), ()),  # Its chunks come all at once.
             # Backward finishes the shards one after the other, so the ranks take turns.
@@ -154,18 +146,12 @@ class StageRun:
             applying=spec.pipelined and not index,  # It does not touch the model.
         )
         self._coders = coders_of(self._outbox, self.states)
-        applier = ChunkApplier
-        if spec.averages_gradients:
-            self._coders = dict.fromkeys(self._coders, GradientCoder(self._outbox))
-            applier = GradientMean
         self._device: DeviceStage | None = None
-        if ctx.values.device is not None and spec.averages_gradients:
-            self._device = DeviceMean(self._outbox, stage, self._coders, self.states)
-        elif (device := ctx.values.device) is not None:
+        if (device := ctx.values.device) is not None:
             self._device = DeviceStage(self._outbox, stage, self._coders, self.notes, self.states)
             if not stage.sparse:  # The host packs those small messages for each copy.
                 buffers.incoming.allocate = buffers.outgoing.allocate = device.pinned
-        self._applier = self._device or applier(spec, stage, self._coders, self.notes)
+        self._applier = self._device or ChunkApplier(spec, stage, self._coders, self.notes)
 
     @property
     def done(self) -> bool:
@@ -179,8 +165,7 @@ class StageRun:
     @property
     def idle(self) -> bool:
         """Whether polls gain nothing until more chunks are admitted."""
-        not_needed_yet = self.waiting if self.exchange.requests_once else ()
-        return self.exchange.is_idle_except(not_needed_yet) and not self.awaits_device
+        return self.exchange.is_idle_except(()) and not self.awaits_device
 
     @property
     def awaits_device(self) -> bool:
@@ -191,16 +176,8 @@ class StageRun:
         """Tell peers that they may send these chunks."""
         self._request([state for index in indices for state in self.waiting.get(index, ())])
 
-    def admit(
-        self, indices: Sequence[int], source: Source | None = None, copied: Event | None = None
-    ) -> Final:
-        """Exchange these chunks from now on.
-
-        Args:
-            indices: of the chunks.
-            source: gives their values, if memory does not.
-            copied: ends when a GPU has put their values into memory; None if they are there.
-        """
+    def admit(self, indices: Sequence[int], source: Source | None = None) -> Final:
+        """Exchange these chunks from now on; ``source`` gives their values, if memory does not."""
         states = [state for index in indices for state in self.waiting.pop(index, ())]
         if not states:
             return
@@ -208,10 +185,9 @@ class StageRun:
         # What backward has not predicted is admitted after the step, and needs no snapshot.
         self._outbox.read = source.read if source else None
         self._outbox.late = self._spec.rules.ends_in_next_step or source is not None
-        batches: Iterable[tuple[list[ChunkState], Event | None]] = [(states, copied)]
+        batches: Iterable[tuple[list[ChunkState], Event | None]] = [(states, None)]
         if self._device:
             unsent = [state for state in states if not self._is_sent(state)]
-            self._device.keep(unsent, cast(DeviceSource, source))
             sent = self._device.fetch([*filter(self._is_sent, states)], cast(DeviceSource, source))
             batches = [(unsent, None), *sent]
         for batch, event in batches:
@@ -229,11 +205,7 @@ class StageRun:
         self._outbox.applying = True
         for coder in self._coders.values():
             coder.start_applying()
-        arrived = [state for state in self.open.values() if not state.missing]
-        if self._spec.averages_gradients and not self._device:
-            self._unwritten = deque(arrived)
-            return
-        for state in arrived:
+        for state in [state for state in self.open.values() if not state.missing]:
             yield from self._apply_chunk(state)
 
     def poll(self) -> Final:
@@ -248,10 +220,6 @@ class StageRun:
         if self._device:
             yield from self._count_arrivals(self._device.decoded())
             yield from self._applied_by_device()
-        room = MEANS_IN_A_POLL
-        while self._unwritten and room > 0:
-            room -= self._unwritten[0].format.place.nbytes
-            yield from self._apply_chunk(self._unwritten.popleft())
 
     def _count_arrivals(self, states: Iterable[ChunkState]) -> Final:
         """Count one message for each of these chunks, and go on with those that have all."""
@@ -321,13 +289,6 @@ class StageRun:
         """Let ``admit`` send what a stopped job had sent."""
         self._outbox.before = snapshot.by_chunk(self.states)
 
-    def _needs_pacing(self) -> bool:
-        spec, ctx = self._spec, self._spec.ctx
-        # A sharded model has no memory for early messages, and the hosts of a site share an uplink.
-        if not spec.averages_gradients or ctx.sharded or ctx.spread:
-            return True
-        return ctx.asking.needs_pacing(self.nbytes // 2)
-
     def _expected_messages(
         self, notes_in: Iterable[Message], notes_out: Iterable[Message]
     ) -> tuple[list[Expected], list[Expected]]:
@@ -346,33 +307,19 @@ class StageRun:
     def _buffer_sizes(self) -> tuple[dict[Key, int], dict[Key, int]]:
         """Return each chunk's bytes to receive into, and to copy to if it is not sent in place."""
         incoming, outgoing, spec = {}, {}, self._spec
-        has_means = self.index > 0 and spec.averages_gradients
         for state in self.states:
             form = state.format
-            if state.sources and not (has_means and self._receives_in_place(state)):
+            if state.sources:
                 change = form.change if self._precomputes and not state.fused else 0
                 incoming[state.key] = len(state.sources) * form.room + change
-            if spec.late or (state.destinations and self._needs_room_to_send(state, has_means)):
+            if spec.late or (state.destinations and self._needs_room_to_send(state)):
                 outgoing[state.key] = aligned(form.copied)
         return incoming, outgoing
 
-    def _receives_in_place(self, state: ChunkState) -> bool:
-        """Return whether a mean of gradients can arrive where they lie."""
-        may_change = isinstance(self._values.memory, RangeCopy) or not self._spec.rules.defers_mean
-        is_exact = not state.format.rounded
-        return (
-            may_change and is_exact and self._values.lies_in_place(state.slot, state.format.place)
-        )
-
-    def _needs_room_to_send(self, state: ChunkState, is_mean: bool) -> bool:
+    def _needs_room_to_send(self, state: ChunkState) -> bool:
         """Return whether a chunk's message has memory of its own, even if nothing changes it."""
-        place = state.format.place
-        if state.format.rounded or is_mean:  # An exact mean takes the memory of one of its terms.
-            return state.format.rounded
-        if self._spec.rules.defers_mean:  # The gradients do not exist yet.
-            pieces = self._spec.ctx.layout.pieces(place.start, place.stop)
-            return pieces[0][1:] != (place.start, place.stop)
-        return not self._values.lies_in_place(state.slot, place)
+        form = state.format
+        return form.rounded or not self._values.lies_in_place(state.slot, form.place)
 
     def _lay_buffers(self) -> None:
         if not self._buffers_laid:  # Until now the buffers may have been another flight's.
@@ -411,11 +358,7 @@ class StageRun:
         if not state.sources:
             return []
         self.open[state.key] = state
-        form = state.format
-        if state.key in self._sizes[0]:
-            memory = self._buffers.incoming[state.key]
-        else:  # No mean can arrive before this rank's values of the chunk have left.
-            memory = self._values.of(state.slot, form.place).view(np.uint8)
+        form, memory = state.format, self._buffers.incoming[state.key]
         messages: list[Message] = []
         for i, (transfer, peer) in enumerate(state.sources):
             data = memory[i * form.room :][: form.nbytes]

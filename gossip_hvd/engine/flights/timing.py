@@ -21,14 +21,11 @@ class TimingRules:
     Attributes:
         starts_in_backward: whether chunks are admitted as backward finishes their gradients.
         sends_prediction: whether it sends the weights that the step is expected to give.
-        defers_mean: whether it averages gradients that backward may still change, and so
-            writes the means only when backward has ended.
         ends_in_next_step: whether it sends a snapshot, and travels while the next step computes.
     """
 
     starts_in_backward: bool = False
     sends_prediction: bool = False
-    defers_mean: bool = False
     ends_in_next_step: bool = False
 
     @property
@@ -41,10 +38,6 @@ def rules_for(timing: str, plan: Round) -> TimingRules:
     """Return the rules of a round with this timing and plan."""
     return {
         BLOCKING: TimingRules(),
-        BACKWARD: TimingRules(
-            starts_in_backward=True,
-            sends_prediction=not plan.is_mean,
-            defers_mean=plan.is_mean,
-        ),
+        BACKWARD: TimingRules(starts_in_backward=True, sends_prediction=not plan.is_mean),
         DELAYED: TimingRules(ends_in_next_step=True),
     }[timing]

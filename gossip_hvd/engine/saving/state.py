@@ -17,10 +17,10 @@ from typing import Any
 
 import numpy as np
 
+from gossip_hvd.allreduce.running_rms import SavedRms
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.arithmetic.chunks import SentSnapshot
-from gossip_hvd.engine.arithmetic.running_rms import SavedRms
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.factor_exchange import SavedFactor
 from gossip_hvd.engine.flights.stage import chunks_of

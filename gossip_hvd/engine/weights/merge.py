@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from typing import Literal
 
-from gossip_hvd.engine.flights.gather import gather_for
+from gossip_hvd.engine.flights.gather import changed_by, gather_for
 from gossip_hvd.engine.progress import Steps
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.engine.vote import largest_everywhere
@@ -125,7 +125,8 @@ class Merge:
             ctx.values.memory.write(WEIGHTS, chunk.start, chunk.stop, part)
         rounds.sequence += 1
         every = tuple(Transfer(ctx.node, segment) for segment in range(len(ctx.layout.segments)))
-        gather = gather_for(ctx, Round(rounds.number, (Stage(every, ()),)), rounds.sequence)
+        shards = changed_by(ctx, Round(rounds.number, (Stage(every, ()),)))
+        gather = gather_for(ctx, shards, rounds.sequence)
         gather.release_all()
         while not gather.done:
             yield Facts(f"rank {ctx.rank} waits for the shards of its node", tuple(ctx.siblings))

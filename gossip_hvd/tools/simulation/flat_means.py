@@ -9,7 +9,7 @@ from gossip_hvd.methods.contract import Reducer, Vector
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.tools.simulation.clock import Clock
 from gossip_hvd.tools.simulation.exchange import Turn
-from gossip_hvd.tools.simulation.mean import Mean
+from gossip_hvd.tools.simulation.mean import Mean, PartGrids
 from gossip_hvd.tools.simulation.table import Table
 from gossip_hvd.topology.nodes import Cluster
 
@@ -21,19 +21,16 @@ class FlatMeans:
         cluster: the nodes.
         reducer: one for all of them.
         clock: is told what is sent, and what a step waits for.
-        stripe: see ``Layout.part_grid``.
     """
 
-    def __init__(
-        self, cluster: Cluster, reducer: Reducer, clock: Clock | None, stripe: int | None
-    ) -> None:
+    def __init__(self, cluster: Cluster, reducer: Reducer, clock: Clock | None) -> None:
         self.reducer, self._clock, nodes = reducer, clock, len(cluster.nodes)
         self._tables = {
             key: Table(flat_layout(size), nodes, method, [GRADIENTS])
             for key, (method, size) in reducer.vectors.items()
         }
         self._parts = {
-            key: table.layout.part_grid(nodes, cluster.node_sizes, stripe=stripe)
+            key: PartGrids(table.layout, nodes, cluster.node_sizes)
             for key, table in self._tables.items()
         }
 

@@ -12,15 +12,18 @@ from dataclasses import replace
 
 import numpy as np
 
-from gossip_hvd.buffer.layout import Chunk, ChunkGrid
+from gossip_hvd.allreduce.buckets import cut_into_parts
+from gossip_hvd.allreduce.parts import Part, travels_exactly
+from gossip_hvd.allreduce.running_rms import RunningRms
+from gossip_hvd.buffer.layout import Chunk, ChunkGrid, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.codec import Codec, key_of
 from gossip_hvd.compression.normalized import Normalized
-from gossip_hvd.engine.arithmetic.chunks import mean_codec
-from gossip_hvd.engine.arithmetic.running_rms import RunningRms
+from gossip_hvd.engine.arithmetic.chunks import mean_codec, named_mean_codec
+from gossip_hvd.engine.gradient_mean import is_all_reduce
 from gossip_hvd.methods.contract import Arrival
-from gossip_hvd.methods.plan import GRADIENTS, Round
+from gossip_hvd.methods.plan import Round
 from gossip_hvd.tools.simulation.exchange import Turn
 from gossip_hvd.tools.simulation.table import Rows
 
@@ -43,13 +46,29 @@ def is_mean(plan: Round, nodes: int) -> bool:
     )
 
 
+class PartGrids:
+    """The cells of a model's parts, as a job with these ``Layout.ranges`` in its nodes cuts them.
+
+    Attributes:
+        of_weights: for all means but the all-reduce of gradients.
+        of_gradients: for that, by whether it is quantized.
+    """
+
+    def __init__(self, layout: Layout, nodes: int, ranges: Sequence[int]) -> None:
+        self.of_weights: ChunkGrid = layout.part_grid(nodes, ranges)
+        self.of_gradients = {
+            quantized: cut_into_parts(layout, nodes, ranges, quantized=quantized)
+            for quantized in (False, True)
+        }
+
+
 class Mean:
     """An exact mean over all nodes; it is computed when it is made.
 
     Args:
         turn: the round.
         plan: of node 0.
-        grid: the cells of the parts; part j is summed by node j.
+        grids: the cells of the parts; part j is summed by node j.
         rms: of a normalized all-reduce, which all nodes have alike; it is updated here.
 
     Attributes:
@@ -60,15 +79,19 @@ class Mean:
     links = None
 
     def __init__(
-        self, turn: Turn, plan: Round, grid: ChunkGrid, rms: RunningRms | None = None
+        self, turn: Turn, plan: Round, grids: PartGrids, rms: RunningRms | None = None
     ) -> None:
         nodes, size = len(turn.states), turn.table.dtype.itemsize
         self.turn, self.plans = turn, [plan] * nodes
         names, layout = [stage.codec_name for stage in plan.stages], turn.table.layout
-        there, back = ({c: mean_codec(name, [c], layout) for c in grid.chunks} for name in names)
-        if plan.slots == (GRADIENTS,) and not names[0]:  # Only the order of the terms matters.
-            chunks = (c if c.first is None else replace(c, unit=c.first) for c in grid.chunks)
-            grid = replace(grid, chunks=tuple(chunks))
+        first, second = map(named_mean_codec, names)
+        self._is_all_reduce = is_all_reduce(turn.method, plan, nodes)
+        quantizes = self._is_all_reduce and first is not None and first.dtype is None
+        grid = grids.of_gradients[quantizes] if self._is_all_reduce else grids.of_weights
+        self._exact = np.zeros(layout.nbytes // size, bool)  # the columns that are never rounded
+        for field, start in zip(layout.fields, layout.offsets, strict=True):
+            self._exact[start // size :][: field.size] = quantizes and travels_exactly(field)
+        back = {cell: mean_codec(names[1], [cell], layout) for cell in grid.chunks}
         self._plan, self._grid, self._rms = plan, grid, rms or RunningRms(layout, ())
         self._heard = dict(enumerate(turn.notes)) if turn.notes[0].size else {}
         self._owners = np.concatenate(
@@ -82,7 +105,7 @@ class Mean:
                     self._sum_alone(slot, cell).scatter()
             self._round_means(slot, {cell: codec for cell, codec in back.items() if codec})
             self._share(slot)
-        parts, means = self._bytes_by_part(there), self._bytes_by_part(back)
+        parts, means = self._bytes_by_part(first), self._bytes_by_part(second)
         self.sent = len(plan.slots) * (parts.sum() - parts + (nodes - 1) * means)
         self.sent += 2 * (turn.ranks.sum() - turn.ranks) * turn.notes[0].nbytes
 
@@ -90,11 +113,15 @@ class Mean:
         """The notes that a node has received, by peer."""
         return {peer: note for peer, note in self._heard.items() if peer != node}
 
-    def _bytes_by_part(self, codecs: Mapping[Chunk, Codec | None]) -> Array:
+    def _bytes_by_part(self, codec: Codec | None) -> Array:
         """Bytes of the messages that hold each part once."""
-        found, size = np.zeros(len(self.plans), np.int64), self.turn.table.dtype.itemsize
-        for cell, codec in codecs.items():
-            found[cell.unit] += codec.nbytes(cell.nbytes // size) if codec else cell.nbytes
+        found, table = np.zeros(len(self.plans), np.int64), self.turn.table
+        for cell in self._grid.chunks:
+            if self._is_all_reduce or codec is None:
+                found[cell.unit] += Part.of(table.layout, cell, codec).nbytes
+            else:
+                size = cell.nbytes // table.dtype.itemsize
+                found[cell.unit] += codec.fitted([cell], table.layout).nbytes(size)
         return found
 
     def _round_others(self, slot: str, codec: Codec) -> None:
@@ -107,9 +134,14 @@ class Mean:
 
     def _round_means(self, slot: str, codecs: Mapping[Chunk, Codec]) -> None:
         """Every owner rounds its means."""
-        sent = [(codec, c, self._round(slot, codec, c.unit, c)) for c, codec in codecs.items()]
-        if means := [(codec, c, data) for codec, c, data in sent if isinstance(codec, Normalized)]:
-            self._rms.learn(means, self.turn.states[0].seed, self.turn.number)
+        rms, has_learnt = self._rms, False
+        key = key_of(self.turn.states[0].seed, self.turn.number, 0)
+        for cell, codec in codecs.items():
+            message = self._round(slot, codec, cell.unit, cell)
+            if isinstance(codec, Normalized):
+                codec.learn(message, rms.side(codec, cell, key), rms.period)
+                has_learnt = True
+        rms.rounds += has_learnt
 
     def _round(self, slot: str, codec: Codec, node: int, cell: Chunk) -> Bytes:
         """Replace a node's values by what a receiver gets of them; return the message."""
@@ -119,9 +151,8 @@ class Mean:
         message = np.empty(codec.nbytes(values.size), np.uint8)
         with np.errstate(over="ignore"):
             codec.encode(values, message, side)
-            values[...] = codec.decode(
-                message, side._replace(out=np.empty(values.size, np.float32))
-            )
+            rounded = codec.decode(message, side._replace(out=np.empty(values.size, np.float32)))
+            np.copyto(values, rounded, "unsafe", ~self._exact[turn.table.columns(cell)])
         return message
 
     def _sum_together(self, slot: str) -> bool:

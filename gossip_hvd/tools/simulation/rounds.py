@@ -11,14 +11,12 @@ from typing import TypeVar
 
 import numpy as np
 
+from gossip_hvd.allreduce.running_rms import RunningRms
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.turns import turn_grid
 from gossip_hvd.engine.arithmetic.chunks import narrow_slots
-from gossip_hvd.engine.arithmetic.running_rms import RunningRms
 from gossip_hvd.engine.flights.backward import (
     gossips_early,
-    interleaves,
-    pipelined_chunk,
     why_it_blocks,
 )
 from gossip_hvd.engine.scheduler import Action, Event, Scheduler
@@ -47,7 +45,7 @@ from gossip_hvd.tools.simulation.clock import Clock
 from gossip_hvd.tools.simulation.exchange import Turn
 from gossip_hvd.tools.simulation.flat_means import FlatMeans
 from gossip_hvd.tools.simulation.flight import VectorFlight
-from gossip_hvd.tools.simulation.mean import Mean, is_mean
+from gossip_hvd.tools.simulation.mean import Mean, PartGrids, is_mean
 from gossip_hvd.tools.simulation.prediction import Predictor
 from gossip_hvd.tools.simulation.sparse_sum import SparseSum
 from gossip_hvd.tools.simulation.table import Table
@@ -113,8 +111,7 @@ class VectorRounds:
         self._flying: list[Flying] = []
         ranges = [layout.ranges(n, striped=bool(cluster.machines)) for n in set(cluster.node_sizes)]
         self._segments = layout.segment_grid(ranges)
-        stripe = pipelined_chunk(layout) if interleaves(method) else None
-        self._parts = layout.part_grid(nodes, ranges, stripe=stripe)
+        self._parts = PartGrids(layout, nodes, ranges)
         self._rms = RunningRms(layout, ())
         self._rounding = Rounding(wire_dtype, layout, self._segments.chunks, nodes, seed)
         self._wire_dtype = wire_dtype
@@ -128,7 +125,7 @@ class VectorRounds:
         self._together, self._ranks = Together(method), np.array(cluster.node_sizes)
         late = method.reduces_late(timing)
         reducer = method.reducer(layout, nodes, staleness, held=nodes) if late else None
-        self._means = FlatMeans(cluster, reducer, clock, stripe) if reducer else None
+        self._means = FlatMeans(cluster, reducer, clock) if reducer else None
         edits = Edits.of(method, layout, nodes, reducer=reducer is not None)
         self._edits = edits if nodes > 1 else None
         how = {"delayed": self.scheduler.delayed, "quantized": bool(narrow_slots(wire_dtype))}

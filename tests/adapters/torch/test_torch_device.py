@@ -6,6 +6,7 @@ import itertools
 import json
 import weakref
 from collections import deque
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -79,6 +80,7 @@ class Nodes:
     ) -> None:
         cluster = Cluster.grouped(3 * node_size + 1, node_size)
         fields = [field_of(f"p{n}", torch.empty(n, dtype=dtype)) for n in SIZES]
+        fields[3] = replace(fields[3], shape=(170, 100))  # An all-reduce quantizes no vector.
         self.sim = sim = Simulation(cluster, method, Layout.equal(fields, 2), timing=timing)
         sim.board.slowest = 1
         self.slots: list[dict[str, list[torch.Tensor]]] = []

@@ -29,8 +29,8 @@ CASES = [
 ]
 PROGRAM = ROOT / "tests" / "gpu" / "counts.py"
 
-COPIED = {"default": (1, 2), "accurate": (0.24, 0.48)}
-"""Shards that go to the host, and that come back; 7.5 bits a weight are 0.235 shards."""
+COPIED = {"default": (1, 2)}
+"""Shards that go to the host, and that come back."""
 
 QUANTIZED = {"int8": 2.5, "int4": 1.3}
 """Bytes for each weight in both directions together, with the rows that are sent again."""
@@ -67,6 +67,9 @@ def check_cases(cases: list[str], output: str, size: int) -> None:
         # The ranks of a node have equal weights, also after a round on a copy.
         node = rank["case"], rank["node"]
         assert checksums.setdefault(node, rank["checksum"]) == rank["checksum"], rank
+        if option == "accurate":  # See test_torch_default_budget.py for nodes of one rank.
+            check_all_reduce(rank, int(times))
+            continue
         if rank["node_size"] > 1:  # Only votes, also in the step after a skipped one.
             assert 0 < rank["in_node"] <= 32 * (rank["node_size"] - 1), rank
         if variant == "skip":
@@ -77,6 +80,14 @@ def check_cases(cases: list[str], output: str, size: int) -> None:
         check_copies(rank, option, rank["model"] / rank["node_size"])
         if rank["node_size"] > 1:
             check_node(rank, option)
+
+
+def check_all_reduce(rank: Counter, times: int) -> None:
+    """The ranks of a node pass their means on as messages, and broadcast nothing."""
+    assert 0 < rank["kernels"] <= times * 300, rank
+    assert rank["on_host"] == 0, rank
+    assert rank["in_node"] <= 1.1 * rank["messages"] * (1 - 1 / rank["node_size"]), rank
+    assert rank["collective"] <= rank["model"], rank
 
 
 def check_copies(rank: Counter, option: str, shard: float) -> None:

@@ -1,111 +1,129 @@
-"""A quantized all-reduce on a GPU has the host's bits, and only its messages reach the host."""
+"""An all-reduce on a GPU has the host's bits, and only its messages reach the host."""
 
 from __future__ import annotations
 
-import numpy as np
+from contextlib import contextmanager
+
 import pytest
 import torch
-from gpu.stand_in import a_card, device_runs, offloading
+from gpu.stand_in import a_card, offloading
 from installed import needs
-from test_torch_device import CPU, Allocations, Nodes
+from test_torch_device import CPU, Nodes
 
-from gossip_hvd.buffer import device as devices
-from gossip_hvd.buffer.device import Event
-from gossip_hvd.buffer.layout import Chunk
-from gossip_hvd.compression.codec import CODECS, Side
-from gossip_hvd.methods import RoundedAllReduce
+from gossip_hvd import messages
+from gossip_hvd.allreduce import buckets, host
+from gossip_hvd.allreduce.stages import CopyingStages
+from gossip_hvd.engine.saving.state import checked, plain_state, set_state
+from gossip_hvd.methods import AllReduce, RotatedAllReduce, RoundedAllReduce
+from gossip_hvd.torch.core.device import kernel_check
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
-from gossip_hvd.torch.core.device.five_levels import FiveLevelsQuantizer
-from gossip_hvd.torch.core.device.host_fallback import _concatenate_on_host
-from gossip_hvd.torch.core.device.scaled import DeviceScaled, ScaledQuantizer, first_difference
+
+FOUR_BITS, FIVE_LEVELS = RoundedAllReduce(4), RoundedAllReduce(levels=5)
+WITH_TRITON = needs("triton", "3.0", "the kernels of the all-reduce")
 
 
-def quantizer_of(name, dtype="float32"):
-    kind = FiveLevelsQuantizer if name == "five_levels" else ScaledQuantizer
-    return kind(CODECS[name].fitted([Chunk(0, 0, 0, 64, dtype)]), dtype, _concatenate_on_host)
+@contextmanager
+def both(method=FOUR_BITS, **how):
+    """Yields the values after four steps on the CPU, and nodes on a GPU that have taken two.
 
-
-def difference(name, dtype="float32"):
-    return first_difference(quantizer_of(name, dtype), lambda work: Event(bool, bool, [work()]))
-
-
-def both(bits=4, options=(), **how):
-    """The values after four steps on the CPU, and nodes on a GPU that have taken the first two.
-
-    Until then it is not known how much memory the program needs, and the host quantizes.
+    Until then it is not known how much memory the program needs, and the host computes.
     """
-    method = RoundedAllReduce(bits, **dict(options))
     on_cpu = Nodes(CPU, method, "atc", **how)
+    on_cpu.train(2)
+    expected = on_cpu.train(2)
+    messages.forget("all-reduce without kernels")
     with a_card() as device:
         on_gpu = Nodes(device, method, "atc", **how)
-    on_cpu.train(2)
-    on_gpu.train(2)
-    return on_cpu.train(2), on_gpu
+        on_gpu.train(2)
+        yield expected, on_gpu
 
 
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_tensors_get_the_bits_of_the_c_loops(dtype):
-    names = [*(f"scaled{bits}" for bits in range(2, 9)), "normalized4", "five_levels"]
-    assert [difference(name, dtype) for name in names] == [""] * 9
+def use_the_c_loops(nodes):
+    return {isinstance(one.ctx.all_reducer.stages, CopyingStages) for one in nodes.sim.engines}
 
 
-@needs("torch", "2.2", "a weak reference to a storage")
-@pytest.mark.parametrize("name", ["scaled7", "normalized4", "normalized7", "five_levels"])
-@pytest.mark.parametrize("nodes", [1, 2, 16])
-def test_a_mean_takes_at_most_24_bytes_a_value_of_scratch_memory(name, nodes):
-    """That is 400 MB for a whole batch, on any number of nodes."""
-    size, codec = 1 << 14, CODECS[name]
-    batch, own = quantizer_of(name).batch([size]), torch.randn(size)
-    side = Side(squares=None if name == "scaled7" else np.zeros(size, np.uint16))
-    codec.encode(own.numpy(), message := np.empty(codec.nbytes(size), np.uint8), side)
-    with Allocations() as allocations:
-        batch.encode(own, [[message]] * (nodes - 1), [side])
-    assert 8 <= allocations.most / size <= 24
-
-
+@WITH_TRITON
+@pytest.mark.slow
+@pytest.mark.extended(except_rows="five")
 @pytest.mark.parametrize(
-    ("method", "fault"),
-    [("_chances", "its message"), ("decode", "its decoded values"), ("_decoded", "its decoded")],
-)
-def test_the_comparison_finds_a_fault_of_each_step(method, fault, monkeypatch):
-    right = getattr(DeviceScaled, method)
-    monkeypatch.setattr(DeviceScaled, method, lambda *given: right(*given) * 2)
-    assert difference("scaled4").startswith(fault)
-
-
-@pytest.mark.parametrize(
-    ("bits", "how"),
+    ("method", "how"),
     [
-        (4, {"node_size": 1}),
-        (8, {}),
-        (7, {"dtype": torch.bfloat16}),
-        (4, {"options": {"normalize": True}}),
-        (7, {"options": {"levels": 5}, "node_size": 1}),
+        pytest.param(FIVE_LEVELS, {}, id="five"),
+        pytest.param(RoundedAllReduce(7), {"dtype": torch.bfloat16, "node_size": 1}, id="bf16"),
+        pytest.param(FOUR_BITS, {"dtype": torch.float16, "node_size": 1}, id="fp16"),
+        pytest.param(AllReduce(), {"node_size": 1}, id="exact"),
+        pytest.param(AllReduce(), {"node_size": 1, "fp16": True}, id="halves"),
     ],
-    ids=str,
 )
-def test_rounds_have_the_bits_of_the_cpu_and_copy_no_gradients(bits, how, monkeypatch):
-    monkeypatch.setattr(devices, "BATCH", 3000)
-    expected, nodes = both(bits, **how)
-    for name in ("fetch", "store") if how.get("node_size") == 1 else ("store",):
-        monkeypatch.setattr(DeviceMemory, name, None)  # Without NCCL, siblings need ``fetch``.
-    with device_runs("encode", "decode", of=DeviceScaled):
+def test_rounds_have_the_bits_of_the_cpu_and_copy_no_gradients(method, how, monkeypatch):
+    monkeypatch.setattr(buckets, "BUCKET", 40_000)
+    with both(method, **how) as (expected, nodes):
+        for name in ("fetch", "store"):
+            monkeypatch.setattr(DeviceMemory, name, None)
+        monkeypatch.setattr(host, "find_peaks", None)
         assert torch.equal(nodes.train(2), expected)
+    assert use_the_c_loops(nodes) == {False}
 
 
-def test_a_gpu_that_rounds_otherwise_leaves_the_work_to_the_host(monkeypatch, caplog):
-    expected, nodes = both(node_size=1)
-    right = DeviceScaled._chances
-    monkeypatch.setattr(DeviceScaled, "_chances", lambda *given: right(*given) // 2)
-    monkeypatch.setattr(DeviceMemory, "read_rows", None)
-    assert torch.equal(nodes.train(2), expected)
-    warnings = [text for text in caplog.messages if "cannot quantize float32 gradients" in text]
-    assert len(warnings) == len(nodes.slots)
+@WITH_TRITON
+@pytest.mark.slow
+def test_the_running_rms_is_saved_and_loaded_where_the_gpu_keeps_it():
+    on_cpu = Nodes(CPU, FIVE_LEVELS, "atc", node_size=1)
+    expected = [on_cpu.train(steps) for steps in (3, 1)][-1]
+    with a_card() as device:
+        nodes = Nodes(device, FIVE_LEVELS, "atc", node_size=1)
+        nodes.train(3)
+        for engine in nodes.sim.engines:
+            assert engine.ctx.rms.on_device
+            set_state(engine, checked(plain_state(engine), engine))
+        assert torch.equal(nodes.train(1), expected)
+    assert all(engine.ctx.rms.on_device for engine in nodes.sim.engines)
 
 
-@pytest.mark.parametrize(("dtype", "is_full"), [(torch.float32, True), (torch.float16, False)])
-def test_a_full_gpu_and_float16_leave_the_work_to_the_host(dtype, is_full, monkeypatch):
-    expected, nodes = both(node_size=1, dtype=dtype)
-    monkeypatch.setattr(DeviceMemory, "read_rows", None)
-    with offloading(always=is_full):
+def test_without_triton_the_c_loops_take_over_and_one_line_says_so(monkeypatch, caplog):
+    monkeypatch.setattr(kernel_check, "find_spec", lambda _: None)
+    with both(FIVE_LEVELS) as (expected, nodes):
         assert torch.equal(nodes.train(2), expected)
+    assert use_the_c_loops(nodes) == {True}
+    assert len([text for text in caplog.messages if "Triton is not installed" in text]) == 1
+
+
+@WITH_TRITON
+@pytest.mark.slow
+def test_kernels_that_fail_their_self_test_are_not_used(monkeypatch, caplog):
+    monkeypatch.setattr(kernel_check, "_faults", {})
+    monkeypatch.setattr("gossip_hvd.allreduce.launches._int32", lambda key: 0)
+    with both(node_size=1) as (expected, nodes):
+        assert torch.equal(nodes.train(2), expected)
+    assert use_the_c_loops(nodes) == {True}
+    assert len([text for text in caplog.messages if "self-test differs" in text]) == 1
+
+
+@pytest.mark.parametrize("method", [FIVE_LEVELS, AllReduce()], ids=str)
+def test_a_gpu_without_room_leaves_the_work_to_the_host(method):
+    with both(method) as (expected, nodes), offloading(always=True):
+        assert torch.equal(nodes.train(2), expected)
+    assert use_the_c_loops(nodes) == {True}
+
+
+@WITH_TRITON
+def test_so_does_one_that_runs_out_of_memory_when_the_round_begins(monkeypatch):
+    def refuse(*_):
+        raise torch.cuda.OutOfMemoryError("CUDA out of memory.")
+
+    monkeypatch.setattr(kernel_check, "_fault", lambda *_: "")
+    monkeypatch.setattr(DeviceMemory, "allocate", refuse)
+    with both(FIVE_LEVELS, node_size=1) as (expected, nodes):
+        assert torch.equal(nodes.train(2), expected)
+    assert use_the_c_loops(nodes) == {True}
+
+
+@WITH_TRITON
+@pytest.mark.parametrize(
+    ("method", "dtype"), [(RotatedAllReduce(), torch.float32), (FOUR_BITS, torch.float64)], ids=str
+)
+def test_what_has_no_kernels_is_left_to_the_host_in_silence(method, dtype, caplog):
+    with both(method, dtype=dtype, node_size=1) as (expected, nodes):
+        assert torch.equal(nodes.train(2), expected)
+    assert use_the_c_loops(nodes) == {True}
+    assert not [text for text in caplog.messages if "kernels" in text]

@@ -31,23 +31,20 @@ from gossip_hvd.buffer.device import (
 from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of, name_of
-from gossip_hvd.compression.five_levels import FiveLevels
 from gossip_hvd.compression.modulo import Modulo
-from gossip_hvd.compression.normalized import Normalized
-from gossip_hvd.compression.scaled import Scaled
 from gossip_hvd.compression.sparse import TopK
 from gossip_hvd.engine.arithmetic.device_stage import runs_on_device
 from gossip_hvd.job import session
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.methods import Method
+from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.settings import setting
-from gossip_hvd.torch.core.device import cuda, scaled
+from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.cuda import Streams
-from gossip_hvd.torch.core.device.five_levels import FiveLevelsQuantizer
 from gossip_hvd.torch.core.device.host_fallback import HostFallback
+from gossip_hvd.torch.core.device.kernel_check import runs_kernels
 from gossip_hvd.torch.core.device.modulo import Quantizer
 from gossip_hvd.torch.core.device.modulo_check import checked_quantizer, difference_on_sample
-from gossip_hvd.torch.core.device.scaled import ScaledQuantizer
 from gossip_hvd.torch.core.device.tensor_memory import History, Part, TorchMemory, flat, whole
 from gossip_hvd.torch.core.device.top_k import DeviceTopK
 from gossip_hvd.torch.core.operations import compat
@@ -144,7 +141,7 @@ class DeviceMemory(TorchMemory, Device):
         self.fallback = HostFallback(self._device)
         self._unsaved: list[Event] = []
         self._reduced_versions: list[int] | None = None
-        self._quantizers: dict[tuple[Any, str], Quantizer | ScaledQuantizer | None] = {}
+        self._quantizers: dict[tuple[Any, str], Quantizer | None] = {}
         self._last_peak = 0
         self._peak_of_program = 0
         self._pinned: weakref.WeakValueDictionary[int, Bytes] = weakref.WeakValueDictionary()
@@ -187,15 +184,36 @@ class DeviceMemory(TorchMemory, Device):
 
     # As a ``Device`` -------------------------------------------------------------------------
 
-    def peaks(self, slot: str, fields: Sequence[int]) -> list[float]:
-        """See ``Device.peaks``."""
-        if not fields:
-            return []
-        tensors, staged = self._tensors(slot), self._staged[slot]
-        loaded = [staged.get(i, tensors[i]) for i in fields]
-        found = self._queue(lambda: _to_host(compat.peaks(loaded, few_kernels=True)))
-        peaks: list[float] = found.wait().tolist()
-        return peaks
+    def all_reduce_stages(self, buckets: Any, masses: Sequence[float], rms: Any) -> Any:
+        """See ``Device.all_reduce_stages``."""
+        if not runs_kernels(buckets, self, self._device):
+            return None
+        from gossip_hvd.allreduce.gpu import GpuStages  # It imports Triton.
+
+        return self.fallback.run(lambda: GpuStages(buckets, masses, rms, self), lambda: None)
+
+    def to_device(self, array: Array) -> torch.Tensor:
+        """See ``allreduce.gpu.Gpu``."""
+        with torch.inference_mode(False):
+            return self._upload([array.ravel()]).view(array.shape)
+
+    def allocate(self, nbytes: int) -> torch.Tensor:
+        """See ``allreduce.gpu.Gpu``."""
+        with torch.inference_mode(False):
+            return torch.zeros(nbytes, dtype=torch.uint8, device=self._device)
+
+    def gradients_aside(self, fields: Sequence[int]) -> list[torch.Tensor]:
+        """See ``allreduce.gpu.Gpu``."""
+        if not _in_background():
+            self.streams.follow()
+        staged, parameters = self._staged[GRADIENTS], self._parameters
+        found = (staged.get(i, self._tensor(GRADIENTS, parameters[i])) for i in fields)
+        return cast(list[torch.Tensor], [*found])
+
+    def join(self) -> None:
+        """See ``allreduce.gpu.Gpu``."""
+        if not _in_background():
+            self.streams.join()
 
     def pinned(self, nbytes: int) -> Bytes:
         """See ``Device.pinned``."""
@@ -224,7 +242,7 @@ class DeviceMemory(TorchMemory, Device):
         """See ``Streams.share``; a tensor on the host needs nothing."""
         return self.streams.share(tensor) if tensor.device == self._device else tensor
 
-    def quantizer(self, codec: Any, dtype: str) -> Quantizer | ScaledQuantizer | None:
+    def quantizer(self, codec: Any, dtype: str) -> Quantizer | None:
         """See ``Device.quantizer``."""
         if (key := (codec, dtype)) not in self._quantizers:
             self._quantizers[key] = quantizer = self._checked_quantizer(codec, dtype)
@@ -238,12 +256,6 @@ class DeviceMemory(TorchMemory, Device):
             make = partial(Quantizer, codec, dtype, upload, _weakly(self.pinned))
             about = f"{dtype} weights to {codec.bits} bits"
             return checked_quantizer(make, difference_on_sample, about, self.aside)
-        inner = codec.inner if isinstance(codec, Normalized) else codec
-        if isinstance(inner, Scaled | FiveLevels) and dtype in scaled.DTYPES:
-            kind = ScaledQuantizer if isinstance(inner, Scaled) else FiveLevelsQuantizer
-            make_scaled = partial(kind, codec, dtype, upload)
-            about = f"{dtype} gradients to {codec.bits} bits"
-            return checked_quantizer(make_scaled, scaled.first_difference, about, self.aside)
         return None
 
     def read_rows(

@@ -79,13 +79,13 @@ def norms(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     return torch.stack([torch.linalg.vector_norm(tensor, dtype=wide) for tensor in tensors])
 
 
-def peaks(tensors: Sequence[Any], *, few_kernels: bool = False) -> torch.Tensor:
+def peaks(tensors: Sequence[Any]) -> torch.Tensor:
     """Return the largest magnitude of each of some dense tensors, none empty, as one tensor.
 
-    With ``few_kernels``, and on a GPU, one operation reads all tensors.
+    On a GPU, one operation reads all tensors.
     """
     real = [torch.view_as_real(one) if one.is_complex() else one for one in tensors]
-    if VERSION >= (2, 4) and (few_kernels or real[0].is_cuda):
+    if VERSION >= (2, 4) and real[0].is_cuda:
         found = [*torch._foreach_norm(real, math.inf)]
     else:  # On the CPU that norm takes ten times as long.
         found = [torch.stack([one.amin(), one.amax()]).abs().amax() for one in real]

@@ -249,11 +249,15 @@ class ReadyGradients:
         self.gradients([chunk]).read(GRADIENTS, chunk.start, chunk.stop, out)
 
     def gradients(self, chunks: Sequence[Chunk]) -> TorchMemory:
-        """See ``Source``."""
+        """See ``EarlyGradients``."""
         pieces = self._memory.layout.pieces
         fields = (i for chunk in chunks for i, _, _ in pieces(chunk.start, chunk.stop))
         self._memory.load_gradients({i: self._gradients[i] for i in fields})
         return self._memory
+
+    def tensors(self, fields: Sequence[int]) -> list[torch.Tensor]:
+        """See ``EarlyGradients``."""
+        return [self._gradients[i] for i in fields]
 
     def packed(self, chunks: Sequence[Chunk]) -> torch.Tensor:
         """See ``DeviceSource``. If the GPU has no room for the batch, the host collects it."""

@@ -1,6 +1,6 @@
-/* The largest magnitude among floats of each width, as its bits; see gradient_range.py. */
+/* The largest magnitude among floats of each width, as its bits; see host.py. */
 
-#include "../../buffer/floats.h"
+#include "../buffer/floats.h"
 
 /* Without its sign bit a float is ordered as an integer is, and NaN is above infinity. */
 #define PEAK(bits)                                                      \

@@ -1,24 +1,25 @@
 """Keeps the running RMS of the mean gradient, by which a normalized all-reduce divides each value.
 
-It is a function of the means that all nodes have received (``compression/normalized.py``), so it is
-equal on all of them. It changes only when a round is complete, since one that has begun during
-backward may still be discarded. It takes two bytes for each weight of a rank's shard.
+It is a function of the means that all ranks have decoded (``compression/normalized.py``), so it is
+equal on all of them. It takes two bytes for each weight, on the GPU if that runs the kernels. A
+rank saves only its shard, and after a load the ranks of a node complete each other's.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from itertools import accumulate
 from typing import NamedTuple
+from zlib import crc32
 
 import numpy as np
 
 from gossip_hvd.buffer.layout import Chunk, Layout, Span
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
-from gossip_hvd.compression.codec import Codec, Side, key_of
+from gossip_hvd.compression.codec import Codec, Side
 from gossip_hvd.compression.normalized import OCTAVE, Normalized
 
 FIRST_ROUNDS, PERIOD = 16, 4
@@ -44,7 +45,13 @@ class RunningRms:
 
     Args:
         layout: of the model.
-        shard: the addresses that this rank carries.
+        shard: the addresses that this rank saves.
+
+    Attributes:
+        rounds: from which it has learnt.
+        origin: a checksum of the values from which it has begun. Ranks that have the same one, and
+            equally many ``rounds``, have the same values.
+        on_device: returns a copy of the values while a GPU keeps them; otherwise None.
     """
 
     def __init__(self, layout: Layout, shard: Sequence[Span]) -> None:
@@ -54,27 +61,37 @@ class RunningRms:
     def forget(self) -> None:
         """Begin again without any history; all ranks must call."""
         self._squares: Array | None = None
-        self._rounds = 0
+        self.on_device: Callable[[], Array] | None = None
+        self.rounds = self.origin = 0
 
     @property
     def has_history(self) -> bool:
         """Whether it has learnt from some round."""
-        return self._rounds > 0
+        return self.rounds > 0
+
+    @property
+    def period(self) -> int:
+        """The next round updates one in so many values."""
+        return 1 if self.rounds < FIRST_ROUNDS else PERIOD
 
     def side(self, codec: Codec, chunk: Chunk, key: int = 0) -> Side:
         """Return what the codec of a mean must know of a chunk."""
         if not isinstance(codec, Normalized):
             return Side(key, chunk.start)
-        return Side(key, chunk.start, squares=self._of(chunk.start, chunk.stop))
+        return Side(key, chunk.start, squares=self.of(chunk.start, chunk.stop))
 
-    def learn(
-        self, means: Iterable[tuple[Normalized, Chunk, Bytes]], seed: int, number: int
-    ) -> None:
-        """Update it by the messages with the mean of a round, one for each chunk of the shard."""
-        period, key = 1 if self._rounds < FIRST_ROUNDS else PERIOD, key_of(seed, number, 0)
-        for codec, chunk, message in means:
-            codec.learn(message, self.side(codec, chunk, key), period)
-        self._rounds += 1
+    def move_to_device(self, download: Callable[[], Array]) -> None:
+        """Let a GPU keep the values, of which it has a copy, until the host needs them."""
+        self._squares, self.on_device = None, download
+
+    def move_to_host(self) -> None:
+        """Take the values back from a GPU, if one keeps them."""
+        if self.on_device is not None:
+            self._squares, self.on_device = self.on_device(), None
+
+    def note_new_values(self) -> None:
+        """Compute ``origin``, after values were written that no round has learnt."""
+        self.origin = crc32(self.squares.data)
 
     # Checkpoints ---------------------------------------------------------------------------------
 
@@ -87,18 +104,19 @@ class RunningRms:
         """Return a copy; None if it has no history."""
         if not self.has_history:
             return None
-        spans = [[self._index(span.start), self._index(span.stop)] for span in self._shard]
-        squares = np.concatenate([self._of(span.start, span.stop) for span in self._shard])
-        return SavedRms(self._rounds, spans, squares.view(np.uint8))
+        spans = [[self.index(span.start), self.index(span.stop)] for span in self._shard]
+        squares = np.concatenate([self.of(span.start, span.stop) for span in self._shard])
+        return SavedRms(self.rounds, spans, squares.view(np.uint8))
 
     def restore(self, saved: SavedRms | None) -> None:
         """Go on from a copy, which may be another rank's; values that it lacks begin again."""
         self.forget()
         if saved is None:
             return
-        self._rounds, squares = saved.rounds, saved.squares.view(np.uint16)
+        self.rounds, squares = saved.rounds, saved.squares.view(np.uint16)
         for start, stop in saved.spans:
-            self._whole[start:stop], squares = squares[: stop - start], squares[stop - start :]
+            self.squares[start:stop], squares = squares[: stop - start], squares[stop - start :]
+        self.note_new_values()
 
     # Other nodes ---------------------------------------------------------------------------------
 
@@ -106,7 +124,7 @@ class RunningRms:
         """Return the shard's squares in octaves, laid out as the weights, for a mean over nodes."""
         memory = np.zeros(self._layout.nbytes, np.uint8)
         for start, stop, dtype in self._own_ranges():
-            memory[start:stop].view(dtype_of(dtype))[...] = self._of(start, stop) / np.float32(
+            memory[start:stop].view(dtype_of(dtype))[...] = self.of(start, stop) / np.float32(
                 OCTAVE
             )
         return memory
@@ -114,10 +132,11 @@ class RunningRms:
     def take_logarithms(self, memory: Bytes) -> None:
         """Go on from the mean of all nodes' ``logarithms``."""
         self.forget()
-        self._rounds = 1
-        for start, stop, dtype in self._own_ranges():
+        self.rounds = 1
+        for start, stop, dtype in self._layout.grains:
             octaves = memory[start:stop].view(dtype_of(dtype)).astype(np.float32)
-            self._of(start, stop)[...] = octaves * OCTAVE
+            self.of(start, stop)[...] = octaves * OCTAVE
+        self.note_new_values()
 
     def _own_ranges(self) -> Iterator[tuple[int, int, str]]:
         for start, stop, dtype in self._layout.grains:
@@ -128,13 +147,16 @@ class RunningRms:
     # Addresses -----------------------------------------------------------------------------------
 
     @property
-    def _whole(self) -> Array:
-        if self._squares is None:  # The pages of other ranks' shards are never touched.
+    def squares(self) -> Array:
+        """All values, on the host."""
+        self.move_to_host()
+        if self._squares is None:
             self._squares = np.zeros(self.size, np.uint16)
         return self._squares
 
-    def _of(self, start: int, stop: int) -> Array:
-        return self._whole[self._index(start) : self._index(stop)]
+    def of(self, start: int, stop: int) -> Array:
+        """Return the values for these addresses of the model, on the host."""
+        return self.squares[self.index(start) : self.index(stop)]
 
     @cached_property
     def _first_indices(self) -> list[int]:
@@ -144,7 +166,8 @@ class RunningRms:
             *accumulate(((b - a) // dtype_of(kind).itemsize for a, b, kind in grains), initial=0)
         ]
 
-    def _index(self, address: int) -> int:
+    def index(self, address: int) -> int:
+        """Return the index of the value for an address of the model."""
         grain = bisect_right(self._layout.grains, address, key=lambda grain: grain[0]) - 1
         start, _, dtype = self._layout.grains[grain]
         return self._first_indices[grain] + (address - start) // dtype_of(dtype).itemsize

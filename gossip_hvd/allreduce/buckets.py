@@ -1,0 +1,128 @@
+"""Cuts a model's gradients into parts and buckets, and says which rank sends each part.
+
+Each part has one *owner*, the node that averages it. The owners take turns along the model, so
+that the gradients of any layers load all links. In every node one rank *carries* the part: it
+sends and receives the part's messages. A bucket is a run of parts that a GPU handles in one kernel.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+
+from gossip_hvd.allreduce.parts import Part
+from gossip_hvd.buffer.layout import LARGE, Chunk, ChunkGrid, Layout, owner
+from gossip_hvd.compression.codec import Codec
+from gossip_hvd.topology.nodes import Cluster
+
+SMALLEST_PART, PARTS = 1 << 20, 64
+"""A large tensor is cut into parts of a 64th of the model, but of at least so many bytes. Each
+part costs time in Python, and the mean of a large one leaves late."""
+
+LARGE_IF_QUANTIZED = 1 << 20
+"""Bytes from which a tensor has quantized parts of its own. Exact ones are cut at smaller tensors
+too, since a message that lies in one tensor is sent without a copy."""
+
+BUCKET = 32 << 20
+"""The most bytes of gradients in a bucket, unless it is one larger part."""
+
+
+def part_bytes(layout: Layout) -> int:
+    """Return the bytes of gradients to which a large tensor is cut."""
+    return max(SMALLEST_PART, layout.nbytes // PARTS)
+
+
+def cut_into_parts(
+    layout: Layout, nodes: int, ranges: Iterable[int], *, quantized: bool
+) -> ChunkGrid:
+    """Return the parts' addresses; ``ranges`` has ``Layout.ranges`` of each size of a node."""
+    large, largest = LARGE_IF_QUANTIZED if quantized else LARGE, part_bytes(layout)
+    return layout.part_grid(nodes, ranges, large, largest, largest, joins_small=quantized)
+
+
+class Buckets:
+    """The parts of one model under one pair of codecs, as one rank sees them; all are by index.
+
+    Args:
+        layout: of the model.
+        cluster: the nodes.
+        rank: this rank.
+        ranges: by the size of a node, the number of equal ranges that its ranks carry in turn.
+        codecs: of the nodes' gradients and of their mean; None for exact values.
+
+    Attributes:
+        grid: the addresses of all parts.
+        terms: each part as a node sends it to the owner.
+        means: each part as the owner sends it back.
+        node: this rank's.
+        others: the other nodes, in the order in which their terms are added.
+        siblings: the other ranks of this node.
+        carried: the parts that this rank carries.
+        owned: those of them that it averages.
+        is_quantized: whether some part is.
+        is_spread: whether the ranks of this node are on several machines.
+        shares_means: whether the ranks of a node pass the means to each other as messages, and each
+            decodes all. If not, the caller must gather the decoded values, which are no larger.
+        decoded: the parts that this rank decodes.
+    """
+
+    def __init__(
+        self,
+        layout: Layout,
+        cluster: Cluster,
+        rank: int,
+        ranges: Mapping[int, int],
+        codecs: tuple[Codec | None, Codec | None],
+    ) -> None:
+        self.layout, self.cluster, self.rank, self.codecs = layout, cluster, rank, codecs
+        (there, back), nodes = codecs, len(cluster.nodes)
+        quantizes = there is not None and there.dtype is None
+        self.grid = cut_into_parts(layout, nodes, ranges.values(), quantized=quantizes)
+        chunks = self.grid.chunks
+        self.terms = [Part.of(layout, chunk, there) for chunk in chunks]
+        self.means = self.terms if back is there else [Part.of(layout, c, back) for c in chunks]
+        self._places = {
+            size: [owner(chunk, layout.nbytes, count) % size for chunk in chunks]
+            for size, count in ranges.items()
+        }
+        self.node = cluster.node_of(rank)
+        self.others = [node for node in range(nodes) if node != self.node]
+        self.siblings = [one for one in cluster.nodes[self.node] if one != rank]
+        self.carried = [i for i in range(len(chunks)) if self.carrier(i, self.node) == rank]
+        self.owned = {i for i in self.carried if chunks[i].unit == self.node}
+        self.is_quantized = any(part.is_quantized for part in self.terms)
+        # Between the machines of a site, the messages are worth their memory: they travel early.
+        self.is_spread = len(cluster.machine_of(rank)) <= len(self.siblings)
+        self.shares_means = bool(self.siblings) and (quantizes or self.is_spread)
+        self.decoded = [*range(len(chunks))] if self.shares_means else self.carried
+
+    def carrier(self, index: int, node: int) -> int:
+        """Return the rank that carries a part in a node."""
+        ranks = self.cluster.nodes[node]
+        return ranks[self._places[len(ranks)][index]]
+
+    def chunks(self, indices: Iterable[int]) -> list[Chunk]:
+        """Return the addresses of these parts."""
+        return [self.grid.chunks[index] for index in indices]
+
+    def fields(self, indices: Collection[int]) -> list[int]:
+        """Return the tensors that have values in these parts."""
+        return sorted({piece.field for index in indices for piece in self.terms[index].pieces})
+
+    @property
+    def has_one_part_a_node(self) -> bool:
+        """Whether the model is so small that no node owns more than the bytes of one part."""
+        return self.layout.nbytes <= len(self.cluster.nodes) * part_bytes(self.layout)
+
+    def in_buckets(self) -> list[list[int]]:
+        """Group the parts that this rank decodes into buckets of one dtype, each in order."""
+        found: list[list[int]] = []
+        filling: dict[str, tuple[list[int], int]] = {}
+        largest = min(BUCKET, max(BUCKET // 4, self.layout.nbytes // 8))
+        for chunk in self.chunks(self.decoded):
+            bucket, room = filling.get(chunk.dtype, ([], 0))
+            if chunk.nbytes > room:
+                found.append(bucket := [])
+                room = largest
+            bucket.append(chunk.index)
+            filling[chunk.dtype] = bucket, room - chunk.nbytes
+        return found

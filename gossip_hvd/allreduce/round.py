@@ -1,0 +1,183 @@
+"""One all-reduce of gradients on one rank.
+
+Each batch of parts goes this way by itself:
+
+    admit        its gradients are final
+    encode       term = Q(g), for the parts of other nodes; the peaks of all its tensors
+    all-to-all   each term goes to its part's owner
+    average      mean = Q((g + Σ terms) / n), for this node's parts
+    all-gather   each mean goes to all nodes, and to all their ranks
+    decode       g ← the means
+
+All steps but the last only read the gradients, so they run during backward. Decoding begins with
+``start_writing``, once all ranks know that no gradient has changed since it was read and that the
+codec could carry it. Until then the round can be discarded without a trace.
+
+Every rank decodes the same bytes, so all get the same bits. Nothing here blocks: the caller polls.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+
+from gossip_hvd.allreduce.buckets import Buckets
+from gossip_hvd.allreduce.carrier import MEANS, TERMS, Carrier
+from gossip_hvd.allreduce.stages import EarlyGradients, Stages
+from gossip_hvd.buffer.device import Event
+from gossip_hvd.profiling import MIX, in_range
+
+DECODED_IN_A_POLL = 1 << 22
+"""Bytes of gradients that are written between two polls, so that the link goes on meanwhile."""
+
+
+class AllReduceRound:
+    """Moves the batches of one round through the stages.
+
+    Args:
+        buckets: of the model.
+        stages: have begun this round.
+        carrier: of this round's messages.
+        record: is told what has happened, in which stage, to which part.
+
+    Attributes:
+        unadmitted: the parts that this rank carries, and whose gradients are not final yet.
+        is_writing: whether means are decoded into the gradients.
+        is_discarded: whether no rank will use the means. All messages still travel, with any bytes.
+        written: the parts that have been decoded; the caller may empty it.
+    """
+
+    def __init__(
+        self,
+        buckets: Buckets,
+        stages: Stages,
+        carrier: Carrier,
+        record: Callable[[str, int, int], None],
+    ) -> None:
+        self._buckets, self._stages, self._carrier, self._record = buckets, stages, carrier, record
+        self.unadmitted = dict.fromkeys(buckets.carried)
+        self.is_writing = self.is_discarded = False
+        self.written: deque[int] = deque()
+        batches, owned, peers = stages.batches, buckets.owned, len(buckets.others)
+        self._batch_of = {index: b for b, batch in enumerate(batches) for index in batch}
+        self._carried = [[i for i in batch if i in self.unadmitted] for batch in batches]
+        # What each batch waits for before it is encoded, averaged, and decoded.
+        self._unready = [*map(len, self._carried)]
+        self._missing_terms = [1 + peers * len(owned.intersection(batch)) for batch in batches]
+        self._missing_means = [*map(len, batches)]
+        self._unrequested = [{*owned}, {*buckets.carried} - owned]
+        self._on_gpu: deque[tuple[Event, Callable[[], None]]] = deque()
+        self._complete: deque[int] = deque()  # batches that have all their means
+        self._unencoded, self._undecoded = sum(map(bool, self._carried)), len(batches)
+        if buckets.shares_means:
+            others = (index for index in buckets.decoded if index not in self.unadmitted)
+            carrier.receive_from_siblings((index, stages.mean(index)) for index in others)
+
+    def request(self, stage: int, indices: Iterable[int]) -> None:
+        """Let the other nodes send the terms or the means of these parts."""
+        stages, unrequested = self._stages, self._unrequested[stage]
+        unrequested.difference_update(new := [i for i in indices if i in unrequested])
+        if stage == TERMS:
+            self._carrier.receive_terms((i, stages.rooms_for_terms(i)) for i in new)
+        else:
+            in_place = self.is_writing and not self.is_discarded
+            self._carrier.receive_means((i, stages.mean(i, may_write=in_place)) for i in new)
+
+    def admit(self, indices: Sequence[int], early: EarlyGradients | None = None) -> None:
+        """Average these parts; their gradients are in ``early``, or else in the model's memory."""
+        self.request(MEANS, indices)  # Later these requests would queue behind bulk data.
+        self.request(TERMS, indices)
+        for index in indices:
+            del self.unadmitted[index]
+            self._unready[batch := self._batch_of[index]] -= 1
+            if not self._unready[batch]:
+                self._run(partial(self._stages.encode, batch, early), self._send_terms, batch)
+
+    def _send_terms(self, batch: int) -> None:
+        self._unencoded -= 1
+        foreign = (i for i in self._carried[batch] if i not in self._buckets.owned)
+        self._carrier.send_terms((index, self._stages.term(index)) for index in foreign)
+        self._count_term(batch)
+
+    def _count_term(self, batch: int) -> None:
+        self._missing_terms[batch] -= 1
+        if self._missing_terms[batch] or not (owned := self._owned(batch)):
+            return
+        for index in owned:
+            self._record("mixed", TERMS, index)
+            self._stages.mean(index, may_write=self.is_writing and not self.is_discarded)
+        self._run(partial(self._stages.average, batch), self._send_means, batch)
+
+    def _send_means(self, batch: int) -> None:
+        owned = self._owned(batch)
+        for index in owned:
+            self._record("ready", MEANS, index)
+        self._carrier.send_means((index, self._stages.mean(index)) for index in owned)
+        for index in owned:
+            self._count_mean(index)
+
+    def _count_mean(self, index: int) -> None:
+        batch = self._batch_of[index]
+        if self._buckets.shares_means and index in self._carried[batch]:
+            self._carrier.send_to_siblings(index, self._stages.mean(index))
+        self._missing_means[batch] -= 1
+        if not self._missing_means[batch]:
+            self._complete.append(batch)
+
+    def start_writing(self) -> None:
+        """Let ``poll`` decode the means that have arrived, and the others as they arrive."""
+        self.is_writing = True
+
+    @in_range(MIX)
+    def _decode(self, batch: int) -> None:
+        self._run(partial(self._stages.decode, batch), self._count_decoded, batch)
+
+    def _count_decoded(self, batch: int) -> None:
+        self._undecoded -= 1
+        self.written += self._stages.batches[batch]
+        for index in self._carried[batch]:
+            self._record("mixed", MEANS, index)
+
+    def poll(self) -> None:
+        """Move the messages, and take each batch as far as it can go."""
+        while self._on_gpu and self._on_gpu[0][0].done():
+            self._on_gpu.popleft()[1]()
+        for stage, index in self._carrier.poll():
+            self._count_term(self._batch_of[index]) if stage == TERMS else self._count_mean(index)
+        room = DECODED_IN_A_POLL
+        while self.is_writing and self._complete and room > 0:
+            self._decode(batch := self._complete.popleft())
+            room -= sum(c.nbytes for c in self._buckets.chunks(self._stages.batches[batch]))
+
+    def _run(
+        self, stage: Callable[[], Event | None], then: Callable[[int], None], batch: int
+    ) -> None:
+        """Run a stage, and go on with the batch once the host may use its result."""
+        if self.is_discarded or (event := stage()) is None:  # The gradients may be gone.
+            then(batch)
+        else:
+            self._on_gpu.append((event, partial(then, batch)))
+
+    def _owned(self, batch: int) -> list[int]:
+        return [index for index in self._carried[batch] if index in self._buckets.owned]
+
+    @property
+    def is_encoding(self) -> bool:
+        """Whether some batch has not been encoded yet."""
+        return bool(self._unencoded)
+
+    @property
+    def awaits_gpu(self) -> bool:
+        """Whether a stage is queued on a GPU, which only ``poll`` finds complete."""
+        return bool(self._on_gpu)
+
+    @property
+    def has_all_means(self) -> bool:
+        """Whether only decoding is left."""
+        return self._carrier.done and not (self.unadmitted or any(self._missing_means))
+
+    @property
+    def done(self) -> bool:
+        """Whether all means are decoded, and all messages are complete."""
+        return self.is_writing and not self._undecoded and self._carrier.done

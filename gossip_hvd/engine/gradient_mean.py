@@ -1,0 +1,261 @@
+"""Runs the all-reduce of ``allreduce/`` as a round of the engine, with the ranks' vote on it."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Generator, Iterator, Sequence
+from enum import IntEnum
+from typing import cast
+
+import numpy as np
+
+from gossip_hvd.allreduce.carrier import MEANS, TERMS, Carrier, Link
+from gossip_hvd.allreduce.parts import Sum
+from gossip_hvd.allreduce.reducer import is_out_of_range
+from gossip_hvd.allreduce.round import AllReduceRound
+from gossip_hvd.allreduce.stages import EarlyGradients, RoundInputs
+from gossip_hvd.buffer.layout import Chunk
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.compression.codec import key_of
+from gossip_hvd.compression.normalized import Normalized
+from gossip_hvd.engine.arithmetic.chunks import named_mean_codec
+from gossip_hvd.engine.flights.backward import BATCH, ReadyChunks, Source
+from gossip_hvd.engine.flights.gather import DeviceGather, Gather, gather_for
+from gossip_hvd.engine.flights.in_flight import InFlight
+from gossip_hvd.engine.flights.spec import RoundSpec
+from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.vote import Agreement, largest_over_nodes
+from gossip_hvd.failures.waits import Facts, Subject
+from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.delegating import Delegating
+from gossip_hvd.methods.plan import GRADIENTS, Round
+from gossip_hvd.transport.exchange import tag_of
+
+
+class Objection(IntEnum):
+    """Why all ranks discard a round before it has changed a gradient."""
+
+    CHANGED = 0
+    """Backward has raised, or has changed a gradient after it was read."""
+    OUT_OF_RANGE = 1
+    """The codec cannot carry some gradient."""
+    OTHER_RMS = 2
+    """The ranks differ in the running RMS, as after each has loaded its own shard of it."""
+
+
+def is_all_reduce(method: Method, plan: Round, nodes: int) -> bool:
+    """Return whether a round is the usual mean of gradients, in which node j averages part j."""
+    number = plan.number
+    while isinstance(method, Delegating) and type(method).apply is Delegating.apply:
+        method, number = method.delegate(number)
+    if not (method.standard_mixing and plan.slots == (GRADIENTS,) and plan.is_mean):
+        return False
+    there = plan.stages[0]
+    to_owners = [transfer.peer == transfer.unit for transfer in there.sends]
+    return there.grid == "parts" and sum(to_owners) == len(to_owners) == nodes - 1
+
+
+class GradientMean(InFlight):
+    """One all-reduce of gradients on one rank.
+
+    Args:
+        spec: describes the round.
+        source: has the gradients during backward; None if they are all in memory.
+    """
+
+    def __init__(self, spec: RoundSpec, source: Source | None = None) -> None:
+        super().__init__(spec)
+        ctx, (there, back), number = spec.ctx, spec.plan.stages, spec.plan.number
+        self._reducer, values, seed = ctx.all_reducer, ctx.values, spec.state.seed
+        codecs = named_mean_codec(there.codec_name), named_mean_codec(back.codec_name)
+        self._buckets = buckets = self._reducer.buckets(codecs)
+        self._stages = self._reducer.stages_for(
+            buckets, there.shares, ctx.rms, values.device, values.reserve_on_device
+        )
+        keys = key_of(seed, number, ctx.node), key_of(seed, number, 0)
+        self._stages.begin(RoundInputs(values.memory, *keys, self._reducer.measures))
+        self._carrier = Carrier(buckets, _link(spec), spec.sequence, number)
+        record, sequence = ctx.record, spec.sequence
+        self._round = AllReduceRound(
+            buckets, self._stages, self._carrier, lambda what, *at: record(what, sequence, *at)
+        )
+        self._gather: Gather | DeviceGather | None = None
+        self._notes: dict[int, Array] = {}
+        self._is_done, self.sent_chunks = False, len(buckets.carried)
+        self.is_normalized = isinstance(codecs[1], Normalized)
+        if not self.needs_vote:
+            self.start_applying()  # So exact means may arrive in the gradients themselves.
+        # A later request queues behind this rank's own data, and a small model would lose all that
+        # backward could hide. A mean leaves its owner after this rank's term, so it is never early.
+        at_once = source is not None and buckets.has_one_part_a_node
+        if at_once or self._carrier.exchanges[TERMS].requests_once:
+            self._round.request(TERMS, buckets.carried[::-1])
+        if at_once:
+            self._round.request(MEANS, buckets.carried[::-1])
+        if source:
+            self.ready = ReadyChunks(ctx.layout, self.unadmitted, source, math.inf)
+
+    def admit_remaining(self) -> None:
+        """See ``InFlight``. The link works while later parts are encoded."""
+        self._round.is_discarded = self.spec.ignored
+        self._admit_ready_chunks()
+        self._record.early, batch, room = None, [], BATCH
+        for chunk in self.unadmitted:
+            batch.append(chunk)
+            if (room := room - chunk.nbytes) <= 0:
+                self._admit_chunks(batch)
+                self._advance()
+                batch, room = [], BATCH
+        self._admit_chunks(batch)
+
+    def _admit_chunks(self, chunks: Sequence[Chunk], source: Source | None = None) -> None:
+        indices = [chunk.index for chunk in chunks]
+        for index in indices if self.spec.rules.starts_in_backward else ():
+            self._record("ready", self.spec.sequence, TERMS, index)
+        self._round.admit(indices, cast(EarlyGradients | None, source))
+
+    @property
+    def needs_vote(self) -> bool:
+        """Whether ``objections`` must come before ``start_applying``; equal on all ranks."""
+        spec = self.spec
+        return spec.may_be_discarded and bool(
+            spec.rules.starts_in_backward or self._buckets.is_quantized or spec.note.size
+        )
+
+    def objections(self) -> Generator[Subject, None, set[Objection]]:
+        """Return those of any rank, and exchange the method's notes; all chunks are admitted.
+
+        The ranks of a node vote first, since a tensor may lie in the shards of several. The
+        messages go on meanwhile.
+        """
+        spec, ctx, buckets = self.spec, self.spec.ctx, self._buckets
+        has_changed = self.ready is not None and not self.ready.source.intact
+        sums = yield from self._sums()
+        rms = (ctx.rms.origin, ctx.rms.rounds) if self.is_normalized else (0, 0)
+        peaks = sums[:, Sum.PEAK] if buckets.is_quantized else []
+        mine = np.array([has_changed, 0, *rms, *np.negative(rms), *peaks], np.float64)
+        in_node = Agreement(ctx, spec.sequence, "end backward", in_node=True)
+        tag = tag_of("vote", spec.sequence, 0)
+        yield from self._polling(in_node.largest(mine, tag, ctx.siblings, ctx.siblings), own=False)
+        mine[Objection.OUT_OF_RANGE] = buckets.is_quantized and is_out_of_range(buckets, mine[6:])
+        notes = np.full((len(ctx.nodes), spec.note.size), -np.inf)
+        notes[ctx.node] = spec.note
+        found = np.append(mine[:6], notes)
+        yield from self._polling(largest_over_nodes(ctx, spec.sequence, spec.plan.stages[0], found))
+        if spec.note.size:
+            self._notes = {node: found[6:].reshape(notes.shape)[node] for node in buckets.others}
+        found[Objection.OTHER_RMS] = (found[2:4] + found[4:6]).any()  # largest ≠ least
+        return {objection for objection in Objection if found[objection]}
+
+    def _sums(self) -> Generator[Subject, None, Array]:
+        """Return the table of ``Sum``, once every batch is encoded."""
+        while self._round.is_encoding:
+            self._advance()
+            yield self
+        copied = self._stages.sums()
+        while not copied.done():
+            self._advance()
+            yield self
+        return cast(Array, copied.result)
+
+    def _polling(self, steps: Iterator[Subject], *, own: bool = True) -> Iterator[Subject]:
+        for subject in steps:
+            self._advance()
+            yield self if own else subject
+
+    def start_applying(self) -> None:
+        """See ``InFlight``."""
+        spec, buckets = self.spec, self._buckets
+        if self._round.is_writing:
+            return
+        self._round.is_discarded = spec.ignored
+        self._round.start_writing()
+        if buckets.siblings and not (buckets.shares_means or spec.ignored):
+            node, chunks = buckets.node, buckets.grid.chunks
+            shards = [("parts", GRADIENTS, c, buckets.carrier(c.index, node)) for c in chunks]
+            self._gather = gather_for(spec.ctx, shards, spec.sequence)
+
+    def poll(self) -> bool:
+        """See ``InFlight``."""
+        if not self._is_done:
+            self._admit_ready_chunks()
+            self._advance()
+        return self._is_done
+
+    def _advance(self) -> None:
+        round_, gather = self._round, self._gather
+        round_.poll()
+        if gather is not None:
+            while round_.written:
+                gather.release("parts", GRADIENTS, round_.written.popleft())
+            if round_.done:
+                gather.release_all()
+            gather.poll()
+        if round_.done and (gather is None or gather.done) and not self._is_done:
+            self._end()
+
+    def _end(self) -> None:
+        self._is_done = True
+        if self.is_normalized and not self.spec.ignored:
+            self.spec.ctx.rms.rounds += 1
+        self._reducer.sums = self._stages.sums() if self._reducer.measures else None
+        self._stages.end()
+        self._record("done", self.spec.sequence, 2)
+        self.unpin_wire()
+
+    @property
+    def unadmitted(self) -> list[Chunk]:
+        """See ``InFlight``."""
+        return self._buckets.chunks(self._round.unadmitted)
+
+    @property
+    def arrived(self) -> bool:
+        """See ``InFlight``."""
+        return self._is_done or (not self._round.is_writing and self._round.has_all_means)
+
+    @property
+    def idle(self) -> bool:
+        """See ``InFlight``."""
+        has_work = (
+            self._round.is_writing or self._round.awaits_gpu or (self.ready and self.ready.fields)
+        )
+        return not has_work and self._carrier.is_idle_except(self._round.unadmitted)
+
+    @property
+    def poll_interval(self) -> float:
+        """See ``InFlight``."""
+        return 0.0 if self._gather or self._buckets.is_spread else self._pause_on_long_link
+
+    @property
+    def notes(self) -> dict[int, Array]:
+        """See ``InFlight``."""
+        return self._notes
+
+    def facts(self) -> Facts:
+        """See ``InFlight``."""
+        stages = [one.outstanding() for one in self._carrier.exchanges]
+        stages += [self._gather.outstanding()] if self._gather else []
+        index, waiting = next(((i, some) for i, some in enumerate(stages) if some), (0, []))
+        return self._facts_of(waiting, index, self._buckets.grid, gpu=self._round.awaits_gpu)
+
+
+def _link(spec: RoundSpec) -> Link:
+    ctx = spec.ctx
+    return Link(
+        *(ctx.wire, ctx.asking, ctx.sending, ctx.record, ctx.compact_sizes),
+        # Backward finishes the shards one after the other, so the ranks take turns.
+        sharers=1 if spec.rules.starts_in_backward else ctx.uplink_ranks,
+        # A sharded model has no memory for early messages, and the hosts of a site share an uplink.
+        is_always_paced=bool(ctx.sharded or ctx.spread),
+    )
+
+
+def complete_running_rms(ctx: RankContext, sequence: int) -> Iterator[Subject]:
+    """Give each rank the running RMS of its siblings' shards; all ranks must call."""
+    shards = {
+        rank: [ctx.rms.of(span.start, span.stop).view(np.uint8) for span in ctx.shard_of(rank)]
+        for rank in ctx.cluster.nodes[ctx.node]
+    }
+    sharing = Agreement(ctx, sequence, "share the running RMS", in_node=True)
+    yield from sharing.all_gather(shards, tag_of("vote", sequence, 0, 2))
+    ctx.rms.note_new_values()

@@ -1,0 +1,62 @@
+"""Decides whether a GPU can run the all-reduce's Triton kernels, and compiles them if so.
+
+Each kernel is launched here first, in the program's thread. A first launch waits for all running
+kernels, NCCL's included, which the polling thread must not do.
+"""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
+from gossip_hvd import messages
+from gossip_hvd.allreduce import host
+from gossip_hvd.allreduce.buckets import Buckets
+from gossip_hvd.compression.codec import Codec
+
+if TYPE_CHECKING:
+    from gossip_hvd.allreduce.gpu import Gpu
+
+_faults: dict[tuple[object, Codec | None, str], str] = {}
+"""By device, codec and dtype, what the self-test has found; empty if it has passed."""
+
+
+def runs_kernels(buckets: Buckets, gpu: Gpu, device: object) -> bool:
+    """Return whether the kernels serve these buckets; warn once if they should, and fail."""
+    if buckets.terms is not buckets.means:  # The kernels have one codec for both directions.
+        return False
+    fault = "Triton is not installed"
+    if find_spec("triton"):
+        from gossip_hvd.allreduce.launches import supports
+
+        if not all(supports([buckets.means[i] for i in one]) for one in buckets.in_buckets()):
+            return False
+        codec = buckets.codecs[0]
+        kinds = {(None if host.is_exact(p) else codec, p.chunk.dtype) for p in buckets.means}
+        fault = next(filter(None, (_fault(gpu, device, *kind) for kind in kinds)), "")
+    if fault:
+        messages.warn(
+            "all-reduce without kernels",
+            f"this rank's GPU cannot run the all-reduce's kernels: {fault}. Gradients are copied "
+            "to the host and averaged there, which gives the same results and is slower.",
+            once=True,
+        )
+    return not fault
+
+
+def _fault(gpu: Gpu, device: object, codec: Codec | None, dtype: str) -> str:
+    from gossip_hvd.allreduce.self_test import first_difference
+
+    if (key := (device, codec, dtype)) not in _faults:
+        try:
+            difference = first_difference(
+                codec,
+                dtype,
+                lambda array: gpu.aside(lambda: gpu.to_device(array)).wait(),
+                lambda work: gpu.aside(work).wait(),
+                lambda tensor: gpu.aside(tensor.cpu).wait().numpy(),
+            )
+            _faults[key] = difference and f"their self-test differs from the CPU in {difference}"
+        except Exception as error:  # Triton raises many kinds, as without a C compiler.
+            _faults[key] = f"their self-test has failed ({error!r})"
+    return _faults[key]
