@@ -40,6 +40,9 @@ TESTED_WITH = {
     "tensorflow": ("tensorboard",),
 }
 """The extras that the tests of each framework need."""
+TRITON = "triton==3.6.0"
+"""For the tests of the GPU's kernels, unless PyTorch has brought its own. A CUDA build requires one
+exact version, which a constraint would contradict; and 3.7 crashes if imported after TensorFlow."""
 COSTS = {"torch": (3, 0.3), "tensorflow": (3, 0.4), "dev": (1, 0.1)}
 """Rough minutes on two idle cores, and gigabytes of downloads, by extra."""
 ASK_NCCL = "import horovod.torch as hvd; print('NCCL', hvd.nccl_built())"
@@ -273,6 +276,8 @@ def install_packages(choices: Choices) -> str:
         # A build of mpi4py in pip's cache may be linked to the MPI of another environment.
         environment.install("--no-cache-dir", "mpi4py", log="mpi4py.log")
         install_frameworks(choices)
+        if {"torch", "dev"} <= {*choices.extras} and "triton" not in environment.versions():
+            environment.install(TRITON, log="triton.log")
         environment.write_record("packages", key)
         done = f"installed gossip_hvd[{','.join(choices.extras)}]"
     if "tensorflow" not in choices.frameworks:
