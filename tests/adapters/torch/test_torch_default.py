@@ -11,23 +11,28 @@ from unittest import mock
 import horovod.torch as horovod
 import pytest
 import torch
+from gpu.stand_in import a_card
+from installed import needs
 from launch import launch
 from rank import Rank
 from ranks import Job, on_ranks
+from slow_link import slow_link
 from torch import nn
 from torch.nn.utils import parameters_to_vector
 from warned import warned
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.auto.candidates import ALL_REDUCES, LOSSY
+from gossip_hvd.auto.policy import TRIAL
 
 pytestmark = pytest.mark.default_method
 
 
 class Training:
-    def __init__(self, me, library=hvd, **options):
+    def __init__(self, me, library=hvd, width=16, device="cpu", **options):
         torch.manual_seed(0)
-        self.me, self.model = me, nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 2))
+        layers = nn.Linear(8, width), nn.Tanh(), nn.Linear(width, 2)
+        self.me, self.model, self.device = me, nn.Sequential(*layers).to(device), device
         adam = torch.optim.Adam(self.model.parameters(), 0.01)
         self.optimizer = library.DistributedOptimizer(
             adam, self.model.named_parameters(), **options
@@ -37,7 +42,7 @@ class Training:
 
     def train(self, steps):
         for _ in range(steps):
-            x = torch.randn(8, 8, generator=self.random)
+            x = torch.randn(8, 8, generator=self.random).to(self.device)
             self.optimizer.zero_grad()
             (self.model(x) - x[:, :2]).square().mean().backward()
             self.optimizer.step()
@@ -45,7 +50,7 @@ class Training:
 
     @property
     def weights(self):
-        return parameters_to_vector(self.model.parameters()).detach()
+        return parameters_to_vector(self.model.parameters()).detach().cpu()
 
     @property
     def is_one_model(self):
@@ -65,6 +70,28 @@ def test_without_a_method_the_model_is_horovods(me: Rank) -> None:
     torch.testing.assert_close(run.weights, expected)
     assert run.evidence.known.forbids_gossip
     assert not run.evidence.found.forbids_gossip, "method='auto' may go on from its checkpoint"
+
+
+@needs("triton", "3.0", "the kernels of the all-reduce")
+@pytest.mark.large_model
+@on_ranks([Job(2), Job(4, "auto", 2)])
+def test_on_a_gpu_and_a_slow_link_it_quantizes_in_its_kernels(me: Rank) -> None:
+    def trained(device):
+        with slow_link(1.0, 12.0):
+            run = Training(me, width=256, device=device)
+            for _ in range(4 * TRIAL):
+                run.train(1)
+                me.settle()  # The samples of the checks have arrived by the next step.
+                if run.optimizer.gossip.method.needs.quantized:
+                    return run.train(3)
+        raise AssertionError("it never quantizes")
+
+    expected = trained("cpu").weights
+    with a_card() as device:
+        run = trained(device)
+    assert type(run.optimizer.gossip._model.engine.ctx.all_reducer.stages).__name__ == "GpuStages"
+    assert run.is_one_model
+    assert torch.equal(run.weights, expected) or torch.cuda.is_available()
 
 
 @on_ranks([Job(3), Job(3, "node")])
