@@ -1,1 +1,1 @@
-"""``make test-gpu``: values, times and a trace on a GPU; without one, the same on a stand-in."""
+"""``make test-gpu``: values, habits and times on a GPU; without one, the same on the CPU."""

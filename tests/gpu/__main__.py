@@ -1,4 +1,4 @@
-"""Trains on this machine's GPUs and compares with the CPU, and times GPT-2 against plain DDP."""
+"""Compares training on a GPU with the CPU's, and times the default against its rivals."""
 
 from __future__ import annotations
 
@@ -12,15 +12,29 @@ from pathlib import Path
 
 import torch
 
+from benchmarks.testbed import exit_on_sigterm
 from gossip_hvd.info.launch import gpus
 from gossip_hvd.transport.mpi.implementations import MPIRUN
-from gpu import settings
+from gpu import habits, links, settings
+from gpu.hosted import EXCHANGES
+from gpu.hosts import shaped_hosts
 from gpu.table import Table
 
-PARTS = ("attach", "times", "values", "nodes", "compiler", "skips", "quantization", "settings")
+PARTS = (
+    "attach",
+    "times",
+    "values",
+    "nodes",
+    "compiler",
+    "skips",
+    "quantization",
+    "settings",
+    "habits",
+    "links",
+)
 
 LIMIT = 560 * float(os.environ.get("GOSSIP_TESTS_SLOWER", "1"))
-"""Seconds for all jobs together."""
+"""Seconds for all of ``jobs`` together. The rows of the other parts have limits of their own."""
 
 VARIABLES = {
     **MPIRUN,
@@ -43,12 +57,32 @@ def jobs(ranks: int) -> list[tuple[str, list[str], tuple[str, ...]]]:
     ]
 
 
-def main() -> int:
+def rate(text: str) -> float:
+    if not 0 < (gbits := float(text)) < 1000:
+        raise argparse.ArgumentTypeError(f"{text}: expected Gbit/s above 0 and below 1000")
+    return gbits
+
+
+def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="test-gpu", description=__doc__)
     parser.add_argument("--ranks", type=int, choices=range(2, 9), default=3)
     parser.add_argument("--only", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--out", type=Path, default=Path("build/gpu"), help="for table and traces")
-    given, deadline = parser.parse_args(), time.monotonic() + LIMIT
+    add = parser.add_argument_group("habits").add_argument
+    add("--habits", nargs="+", choices=habits.NAMES, default=habits.NAMES)
+    add("--exchanges", nargs="+", choices=EXCHANGES, default=habits.USUAL)
+    add = parser.add_argument_group("links").add_argument
+    add("--hosts", type=int, choices=range(2, 9), default=2)
+    add("--models", nargs="+", choices=links.MODELS, default=[*links.MODELS])
+    add("--rates", nargs="+", type=rate, default=links.RATES, help="Gbit/s of each host")
+    add("--contenders", nargs="+", choices=links.CONTENDERS, default=[*links.USUAL])
+    add("--steps", type=int, default=links.STEPS, help="before the default is timed, at least")
+    add("--profile", action="store_true", help="trace three steps of each row of this library")
+    return parser.parse_args()
+
+
+def main() -> int:
+    given, deadline = arguments(), time.monotonic() + LIMIT
     table = Table.begin(given.out, machine())
     for name, launcher, parts in jobs(given.ranks):
         if not (chosen := [part for part in parts if part in given.only]):
@@ -64,7 +98,26 @@ def main() -> int:
             table.check(False, f"{name}, {' and '.join(chosen)}: {outcome}")
     if "settings" in given.only:
         settings.check_all(table, torch.cuda.device_count() * torch.cuda.is_available())
+    if {"habits", "links"} & {*given.only}:
+        on_hosts(table, given)
     return table.end()
+
+
+def on_hosts(table: Table, given: argparse.Namespace) -> None:
+    """The parts whose ranks pose as machines. They print much, so that goes into a file."""
+    os.environ.update({**VARIABLES, **os.environ})
+    exit_on_sigterm()
+    (log := given.out / "output.txt").write_text("")
+    if "habits" in given.only:
+        habits.check_all(table, log, given.exchanges, given.habits)
+    if "links" in given.only:
+        (given.out / "profiles.txt").unlink(missing_ok=True)
+        profiles = given.out if given.profile else None
+        with shaped_hosts(given.hosts, log) as hosts:
+            rates = given.rates if hosts.bed else [links.UNSHAPED]
+            links.check_links(table, hosts, rates)
+            for model in given.models:
+                links.Race(table, hosts, model, given.steps, profiles).run(given.contenders, rates)
 
 
 def machine() -> str:

@@ -24,10 +24,10 @@ class Block(nn.Module):
 class Gpt2(nn.Module):
     """With ``shrink`` every matrix has so many times fewer rows and columns; returns the loss."""
 
-    def __init__(self, shrink: int = 1, layers: int = 12) -> None:
+    def __init__(self, shrink: int = 1, layers: int = 12, words: int = 50257) -> None:
         super().__init__()
         width = 768 // shrink
-        self.tokens = nn.Embedding(50257 * layers // 12 // shrink, width)
+        self.tokens = nn.Embedding(words * layers // 12 // shrink, width)
         self.places = nn.Embedding(1024 // shrink, width)
         self.h = nn.Sequential(*(Block(width) for _ in range(layers)))
         self.norm = nn.LayerNorm(width)

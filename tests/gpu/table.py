@@ -30,12 +30,25 @@ class Table:
         self._say(f"{passed} passed, {failed} failed. Results are in {self._file.parent}.")
         return int(bool(failed))
 
+    def heading(self, title: str, *columns: str) -> None:
+        """Begin a part that has other columns."""
+        self._say(f"\n{title}")
+        self.row("", *columns, COLUMNS[-1])
+
+    def note(self, text: str) -> None:
+        """Say more of the row above."""
+        self._say(f"    ({text})")
+
     def row(self, name: str, *cells: str) -> None:
         self._say((f"{name:<68}" + "".join(f"{cell:>10}" for cell in cells)).rstrip())
 
     def check(self, right: bool, name: str, *cells: str) -> None:
         blank = [""] * (len(COLUMNS) - 1 - len(cells))
         self.row(name, *cells, *blank, "ok" if right else "WRONG")
+
+    def fail(self, name: str, reason: str) -> None:
+        self.check(False, name)
+        self.note(reason)
 
     def _say(self, line: str) -> None:
         if self._file is not None:
