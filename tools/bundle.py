@@ -10,7 +10,9 @@ import argparse
 import json
 import os
 import platform
+import re
 import shutil
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -35,6 +37,8 @@ WITHOUT_CACHES = shutil.ignore_patterns("__pycache__")
 
 LIBRARIES = "$ORIGIN/../../../.."
 """From ``site-packages/horovod/torch`` to MPI. PyTorch loads its own libraries and NVIDIA's."""
+
+C_LIBRARY = re.compile(r"lib(c|m|dl|rt|pthread|resolv)\.so")
 
 
 def main() -> int:
@@ -124,6 +128,10 @@ def collect(environment: Environment, python: Python, horovod: Path, work: Path)
         log="wheels.log",
     )
     shutil.copytree(PROJECT / "tests" / "gpu", folder / "gpu", ignore=WITHOUT_CACHES)
+    testbed = Path("benchmarks", "testbed")
+    shutil.copytree(PROJECT / testbed, folder / testbed, ignore=WITHOUT_CACHES)
+    shutil.copy(PROJECT / "benchmarks" / "__init__.py", folder / "benchmarks")
+    copy_iproute2(environment.programs / "patchelf", folder / "iproute2")
     shutil.copy(PROJECT / "tools" / "bundle_run.py", folder / "run.py")
     shutil.copy(PROJECT / "tools" / "openmpi_in_venv.py", folder)
     torch = installed_torch(environment)
@@ -135,6 +143,21 @@ def collect(environment: Environment, python: Python, horovod: Path, work: Path)
         "CUDA": torch.cuda,
     }
     (folder / "made_for.json").write_text(json.dumps(made_for, indent=2), encoding="utf-8")
+
+
+def copy_iproute2(patchelf: Path, folder: Path) -> None:
+    """Copy ``ip`` and ``tc``, if they are here, with their libraries other than the C library.
+
+    They make the hosts with shaped links, and images for GPUs seldom have them.
+    """
+    (folder / "lib").mkdir(parents=True)
+    for program in filter(None, map(shutil.which, ("ip", "tc"))):
+        needed = subprocess.check_output(["ldd", program], text=True)
+        for name, path in re.findall(r"(\S+) => (/\S+)", needed):
+            if not C_LIBRARY.match(name):
+                shutil.copy(path, folder / "lib" / name)
+        copy = shutil.copy(program, folder)
+        subprocess.check_call([patchelf, "--force-rpath", "--set-rpath", "$ORIGIN/lib", copy])
 
 
 def pack(work: Path, out: Path) -> Path:

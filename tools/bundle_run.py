@@ -60,7 +60,8 @@ def main():
     # The machine may have an MPI of its own, and variables that lead to it.
     libraries = filter(None, [f"{VENV / 'lib'}", os.environ.get("LD_LIBRARY_PATH")])
     own = {"OPAL_PREFIX": f"{VENV}", "LD_LIBRARY_PATH": os.pathsep.join(libraries)}
-    variables = {**os.environ, **own, "PYTHONPATH": f"{BUNDLE}"}
+    path = os.pathsep.join([os.environ.get("PATH", os.defpath), f"{BUNDLE / 'iproute2'}"])
+    variables = {**os.environ, **own, "PATH": path, "PYTHONPATH": f"{BUNDLE}"}
     os.execve(PYTHON, [PYTHON, "-m", "gpu", *sys.argv[1:]], variables)
 
 
