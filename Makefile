@@ -106,7 +106,7 @@ test-programs:  ## train LLaMA-Factory and Axolotl by `gossip_hvd run`, each in 
 		rm -f $$env/lib/python*/site-packages/torchaudio/lib/*.so; \
 		$$env/bin/python -m benchmarks.programs $$name; done
 
-test-gpu:  ## values, times and a trace on a GPU; without one, the same path on the CPU; ARGS=
+test-gpu:  ## values, habits and times against rivals on a GPU; without one, the same path on the CPU; ARGS=
 	@$(SETUP) --demo torch
 	@$(IN_VENV) PYTHONPATH=tests .venv/bin/python -m gpu $(ARGS)
 
