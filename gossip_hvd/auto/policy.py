@@ -26,10 +26,11 @@ from typing import NamedTuple
 from gossip_hvd.auto.candidates import EXACT, FIVE_LEVELS, LOSSY, ExchangeConfig
 from gossip_hvd.auto.evidence import Evidence
 from gossip_hvd.auto.probing import rounds_between_probes
-from gossip_hvd.auto.rule import BRIEF, TOLERANCE, select
+from gossip_hvd.auto.rule import BRIEF, TOLERANCE, is_notable, select
 from gossip_hvd.auto.step_times.estimates import Estimates
 from gossip_hvd.auto.step_times.measurements import RecentSteps
 from gossip_hvd.auto.step_times.step_time import StepModel
+from gossip_hvd.methods.rounded_allreduce import RoundedAllReduce
 
 TRIAL, LONGEST_TRIAL = 8, 24
 """The rounds of a trial, and the most timed steps of one whose times vary much."""
@@ -376,7 +377,23 @@ def _is_worth_a_trial(
         # The host library reports no times of its own, so its prediction is the least certain.
         doubt = EVIDENT if config.is_host else 1.0
         return estimates.cost(config) <= doubt * estimates.cost(kept)
+    if is_new and _may_shorten_wait(config, state):
+        return True
     return _promises_gain(config, state, estimates)
+
+
+def _may_shorten_wait(config: ExchangeConfig, state: PolicyState) -> bool:
+    """Whether it is the kept all-reduce in fewer bits, and that one still makes a step wait.
+
+    The model knows only the time of the bytes on the link, and not what they cost the processor.
+    """
+    new, kept, steps = config.all_reduce, state.kept.all_reduce, state.timings[state.kept]
+    if not (isinstance(new, RoundedAllReduce) and isinstance(kept, RoundedAllReduce)):
+        return False
+    is_shorter = (
+        new.is_normalized == kept.is_normalized and new.bits_per_value < kept.bits_per_value
+    )
+    return is_shorter and is_notable(steps.waited, steps.compute)
 
 
 def _escapes_late_machines(config: ExchangeConfig, review: Review) -> bool:

@@ -59,6 +59,15 @@ def test_it_ends_near_the_best_all_reduce_whatever_each_one_costs_the_processor(
     assert run.cost_of_trials < 0.03
 
 
+def test_it_tries_four_bits_if_seven_wait_for_longer_than_their_bytes_explain():
+    def processor(config):
+        return 0.005 * config.all_reduce.bits if config.is_quantized else 0.0
+
+    run = Run(link(0.23, 0.6), extra=processor, evidence=Evidence(forbids_gossip=True)).train(200)
+    assert "accurate" in run.order
+    assert run.ran[-1] == FOUR_BITS
+
+
 def test_on_a_slow_link_it_leaves_the_host_library_after_three_steps():
     run = Run(link(0.23, 0.82)).train(100)
     assert run.ran[:4] == ["host", "host", "host", FOUR_BITS]
