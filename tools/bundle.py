@@ -166,7 +166,7 @@ def pack(work: Path, out: Path) -> Path:
     Raises:
         SetupError: it is too large.
     """
-    bundle = Path(shutil.make_archive(f"{out.absolute() / NAME}", "tar", work, NAME))
+    bundle = Path(shutil.make_archive(f"{out.absolute() / NAME}", "gztar", work, NAME))
     if (size := bundle.stat().st_size) >= LARGEST:
         raise SetupError(f"{bundle} has {size / 1e6:.0f} MB; expected below {LARGEST / 1e6:.0f}.")
     return bundle
