@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+from gpu.interpreter import interpreted
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from installed import has, needs
-from interpreter import interpreted
 from repeats import repeats
 
 from gossip_hvd.allreduce import host

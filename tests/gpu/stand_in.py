@@ -22,7 +22,6 @@ from typing import NamedTuple
 from unittest import mock
 
 import torch
-from interpreter import interpreted
 
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.torch.core.device import cuda
@@ -31,6 +30,7 @@ from gossip_hvd.torch.core.operations.backend import horovod
 from gossip_hvd.torch.core.reduction.gradients import _NOT_YET, Launched
 from gossip_hvd.torch.core.reduction.reduction import NodeReduction
 from gpu.allocator import GpuMemory
+from gpu.interpreter import interpreted
 
 
 class Clock:

@@ -27,13 +27,16 @@ def runs_kernels(buckets: Buckets, gpu: Gpu, device: object) -> bool:
         return False
     fault = "Triton is not installed"
     if find_spec("triton"):
-        from gossip_hvd.allreduce.launches import supports
+        try:
+            from gossip_hvd.allreduce.launches import supports
 
-        if not all(supports([buckets.means[i] for i in one]) for one in buckets.in_buckets()):
-            return False
-        codec = buckets.codecs[0]
-        kinds = {(None if host.is_exact(p) else codec, p.chunk.dtype) for p in buckets.means}
-        fault = next(filter(None, (_fault(gpu, device, *kind) for kind in kinds)), "")
+            if not all(supports([buckets.means[i] for i in one]) for one in buckets.in_buckets()):
+                return False
+            codec = buckets.codecs[0]
+            kinds = {(None if host.is_exact(p) else codec, p.chunk.dtype) for p in buckets.means}
+            fault = next(filter(None, (_fault(gpu, device, *kind) for kind in kinds)), "")
+        except Exception as error:  # Triton raises many kinds, as if it is old or has no compiler.
+            fault = f"their self-test has failed ({error!r})"
     if fault:
         messages.warn(
             "all-reduce without kernels",
@@ -48,15 +51,12 @@ def _fault(gpu: Gpu, device: object, codec: Codec | None, dtype: str) -> str:
     from gossip_hvd.allreduce.self_test import first_difference
 
     if (key := (device, codec, dtype)) not in _faults:
-        try:
-            difference = first_difference(
-                codec,
-                dtype,
-                lambda array: gpu.aside(lambda: gpu.to_device(array)).wait(),
-                lambda work: gpu.aside(work).wait(),
-                lambda tensor: gpu.aside(tensor.cpu).wait().numpy(),
-            )
-            _faults[key] = difference and f"their self-test differs from the CPU in {difference}"
-        except Exception as error:  # Triton raises many kinds, as without a C compiler.
-            _faults[key] = f"their self-test has failed ({error!r})"
+        difference = first_difference(
+            codec,
+            dtype,
+            lambda array: gpu.aside(lambda: gpu.to_device(array)).wait(),
+            lambda work: gpu.aside(work).wait(),
+            lambda tensor: gpu.aside(tensor.cpu).wait().numpy(),
+        )
+        _faults[key] = difference and f"their self-test differs from the CPU in {difference}"
     return _faults[key]
