@@ -8,6 +8,7 @@ sends and receives the part's messages. A bucket is a run of parts that a GPU ha
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
+from functools import cached_property
 
 from gossip_hvd.allreduce.parts import Part
 from gossip_hvd.buffer.layout import LARGE, Chunk, ChunkGrid, Layout, owner
@@ -112,6 +113,15 @@ class Buckets:
     def has_one_part_a_node(self) -> bool:
         """Whether the model is so small that no node owns more than the bytes of one part."""
         return self.layout.nbytes <= len(self.cluster.nodes) * part_bytes(self.layout)
+
+    @cached_property
+    def scratch_bytes(self) -> int:
+        """Those that a GPU needs for the messages and terms of any bucket, and for its tables."""
+        messages, terms = [0], [0]
+        for bucket in self.in_buckets():
+            messages.append(sum(self.means[index].nbytes for index in bucket))
+            terms.append(sum(self.terms[index].nbytes for index in self.owned.intersection(bucket)))
+        return max(messages) + len(self.others) * max(terms) + self.layout.nbytes // 64
 
     def in_buckets(self) -> list[list[int]]:
         """Group the parts that this rank decodes into buckets of one dtype, each in order."""

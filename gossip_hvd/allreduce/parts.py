@@ -11,12 +11,10 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple
 
+from gossip_hvd.buffer.exact_tensors import is_vector_or_small
 from gossip_hvd.buffer.layout import Chunk, Field, Layout
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.compression.codec import Codec, Plain
-
-SMALL_TENSOR, LONGEST_VECTOR = 1 << 8, 1 << 16
-"""The most values of any tensor, and of a vector, that is never quantized."""
 
 
 class Sum(IntEnum):
@@ -101,12 +99,8 @@ class Part:
 
 
 def travels_exactly(field: Field) -> bool:
-    """Return whether a tensor is a vector or small, so that quantizing it would save little.
+    """Return whether a tensor is never quantized.
 
-    Such tensors, as biases, gains and a few coefficients, often have values of very different size.
     A field without a shape is a scalar, or a flat array that stands for many tensors.
     """
-    if not field.shape:
-        return field.size == 1
-    is_vector = max(field.shape) == field.size
-    return field.size <= (LONGEST_VECTOR if is_vector else SMALL_TENSOR)
+    return is_vector_or_small(field.shape) if field.shape else field.size == 1

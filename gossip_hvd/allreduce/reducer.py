@@ -25,9 +25,6 @@ Codecs = tuple[Codec | None, Codec | None]
 GROWTH = 4
 """The most by which two roundings, of the terms and of their mean, enlarge a value."""
 
-SCRATCH = 80 << 20
-"""Bytes of a GPU for the messages of one bucket in each direction, and for the kernels' tables."""
-
 
 class AllReducer:
     """The buckets and stages of one model on one rank; see ``Buckets`` for the arguments.
@@ -72,7 +69,8 @@ class AllReducer:
             reserve: returns whether rounds may keep so many bytes on that GPU.
         """
         is_normalized = isinstance(buckets.codecs[1], Normalized)
-        has_room = device is not None and reserve(SCRATCH + 2 * rms.size * is_normalized)
+        rms_bytes = 2 * rms.size if is_normalized or rms.on_device else 0
+        has_room = device is not None and reserve(buckets.scratch_bytes + rms_bytes)
         key = buckets, shares, device, has_room, bool(rms.on_device) and is_normalized
         if self.stages is None or key != self._key:
             self.release()

@@ -105,7 +105,8 @@ class RunningRms:
         if not self.has_history:
             return None
         spans = [[self.index(span.start), self.index(span.stop)] for span in self._shard]
-        squares = np.concatenate([self.of(span.start, span.stop) for span in self._shard])
+        whole = self.on_device() if self.on_device else self.squares
+        squares = np.concatenate([whole[start:stop] for start, stop in spans])
         return SavedRms(self.rounds, spans, squares.view(np.uint8))
 
     def restore(self, saved: SavedRms | None) -> None:

@@ -18,7 +18,7 @@ from gossip_hvd.allreduce.buckets import Buckets
 from gossip_hvd.allreduce.parts import Sum
 from gossip_hvd.allreduce.running_rms import RunningRms
 from gossip_hvd.buffer.device import Device, Event
-from gossip_hvd.buffer.layout import Chunk, Span
+from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes, Memory, PlainMemory
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.compression.codec import Side
@@ -140,25 +140,24 @@ class CpuStages(Stages):
 
     def encode(self, batch: int, early: EarlyGradients | None) -> Event | None:
         """See ``Stages``."""
-        chunks = self._buckets.chunks(indices := self.batches[batch])
-        self._encode(indices, early.gradients(chunks) if early else self._inputs.memory)
+        chunks = self._buckets.chunks(self.batches[batch])
+        self._encode(chunks[0].index, early.gradients(chunks) if early else self._inputs.memory)
         return None
 
-    def _encode(self, indices: Sequence[int], gradients: Memory) -> None:
-        for index in indices:
-            part, self._gradients[index] = self._buckets.terms[index], gradients
-            if self._buckets.is_quantized or self._inputs.measures:
-                host.find_peaks(part, gradients, self._sums)
-            if index in self._buckets.owned:
-                continue
-            chunk, side = part.chunk, self._side(index, self._inputs.key)
-            lying = gradients.stretch(GRADIENTS, chunk.start, chunk.stop)
-            if lying is not None and host.is_exact(part):
-                self._in_place[index] = lying
-            else:
-                host.encode(part, gradients, side, self.term(index))
-            if self._inputs.measures:
-                host.measure_term(part, gradients, self.term(index), side, self._sums)
+    def _encode(self, index: int, gradients: Memory) -> None:
+        part, self._gradients[index] = self._buckets.terms[index], gradients
+        if self._buckets.is_quantized or self._inputs.measures:
+            host.find_peaks(part, gradients, self._sums)
+        if index in self._buckets.owned:
+            return
+        chunk, side = part.chunk, self._side(index, self._inputs.key)
+        lying = gradients.stretch(GRADIENTS, chunk.start, chunk.stop)
+        if lying is not None and host.is_exact(part):
+            self._in_place[index] = lying
+        else:
+            host.encode(part, gradients, side, self.term(index))
+        if self._inputs.measures:
+            host.measure_term(part, gradients, self.term(index), side, self._sums)
 
     def average(self, batch: int) -> Event | None:
         """See ``Stages``."""
@@ -174,14 +173,13 @@ class CpuStages(Stages):
 
     def decode(self, batch: int) -> Event | None:
         """See ``Stages``."""
-        self._decode(self.batches[batch], self._inputs.memory)
+        self._decode(self.batches[batch][0], self._inputs.memory)
         return None
 
-    def _decode(self, indices: Sequence[int], gradients: Memory) -> None:
-        for index in indices:
-            part, side = self._buckets.means[index], self._side(index, self._inputs.learning_key)
-            host.decode(part, gradients, self.mean(index), side)
-            host.learn(part, self.mean(index), side, self._rms.period)
+    def _decode(self, index: int, gradients: Memory) -> None:
+        part, side = self._buckets.means[index], self._side(index, self._inputs.learning_key)
+        host.decode(part, gradients, self.mean(index), side)
+        host.learn(part, self.mean(index), side, self._rms.period)
 
     def sums(self) -> Event:
         """See ``Stages``."""
@@ -231,20 +229,30 @@ class CopyingStages(CpuStages):
     ) -> None:
         super().__init__(buckets, masses, rms)
         self.batches, self._device = buckets.in_buckets(), device
-        chunks = buckets.chunks(buckets.carried)
-        span = Span(chunks[0].start, chunks[-1].stop) if chunks else Span(0, 0)
-        self._copy = _RangeCopy(span.start, device.pinned(span.nbytes))
+        self._copies: dict[int, _PartCopy] = {}
+        for batch in self.batches:  # PyTorch reuses blocks of a bucket's size for other stages.
+            chunks = buckets.chunks(filter(self._carried.__contains__, batch))
+            memory = device.pinned(sum(chunk.nbytes for chunk in chunks))
+            for chunk in chunks:
+                self._copies[chunk.index] = _PartCopy(chunk.start, memory[: chunk.nbytes])
+                memory = memory[chunk.nbytes :]
 
     def encode(self, batch: int, early: EarlyGradients | None) -> Event | None:
         """See ``Stages``."""
         indices = [index for index in self.batches[batch] if index in self._carried]
         chunks = self._buckets.chunks(indices)
-        outs = [host.values_of(self._buckets.terms[index], self._copy) for index in indices]
+        outs = [
+            host.values_of(self._buckets.terms[index], self._copies[index]) for index in indices
+        ]
         if early:
             copied = self._device.fetch_early(partial(early.packed, chunks), outs)
         else:
             copied = self._device.fetch(GRADIENTS, chunks, outs, late=False)
-        return copied.then(lambda _: self._encode(indices, self._copy))
+        return copied.then(lambda _: self._encode_copies(indices))
+
+    def _encode_copies(self, indices: Sequence[int]) -> None:
+        for index in indices:
+            self._encode(index, self._copies[index])
 
     def decode(self, batch: int) -> Event | None:
         """See ``Stages``; the model's ``save`` waits for the copy."""
@@ -254,7 +262,7 @@ class CopyingStages(CpuStages):
                 data = self.mean(index)
             else:
                 data = np.zeros(chunk.nbytes, np.uint8)
-                self._decode([index], _RangeCopy(chunk.start, data))
+                self._decode(index, _PartCopy(chunk.start, data))
             values.append(data.view(dtype_of(chunk.dtype)))
         self._device.store(GRADIENTS, chunks, values)
         return None
@@ -264,11 +272,11 @@ class CopyingStages(CpuStages):
         part = self._buckets.means[index]
         if index not in self._carried or not host.is_exact(part):
             return super().mean(index)
-        return self._copy.stretch(GRADIENTS, part.chunk.start, part.chunk.stop)
+        return self._copies[index][GRADIENTS]
 
 
-class _RangeCopy(PlainMemory):
-    """A copy of the gradients from one address on."""
+class _PartCopy(PlainMemory):
+    """A copy of the gradients of a part, which begins at that address."""
 
     def __init__(self, start: int, memory: Bytes) -> None:
         super().__init__({GRADIENTS: memory})

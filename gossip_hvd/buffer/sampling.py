@@ -9,6 +9,8 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from gossip_hvd.buffer.exact_tensors import is_vector_or_small
+
 T = TypeVar("T")
 
 VALUES = 16
@@ -40,7 +42,8 @@ def places_of_step(shapes: Mapping[T, Sequence[int]]) -> dict[T, NDArray[np.int6
 def places_of_blocks(shapes: Mapping[T, Sequence[int]]) -> dict[T, NDArray[np.int64]]:
     """Return the tensors whose gradient is sampled in whole blocks, and flat indices."""
     large = {key: shape for key, shape in shapes.items() if math.prod(shape) >= BLOCK}
-    chosen = places_of_step(large)
+    quantized = {key: shape for key, shape in large.items() if not is_vector_or_small(shape)}
+    chosen = places_of_step(quantized or large)
     each = BLOCKS // max(1, len(chosen))
     blocks = {key: _blocks_in(large[key], each) for key in chosen}
     return {key: (BLOCK * at[:, None] + np.arange(BLOCK)).ravel() for key, at in blocks.items()}

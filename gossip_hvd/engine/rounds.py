@@ -258,6 +258,7 @@ class RoundRunner:
                 has_shared_rms = True
             elif objections == {Objection.OUT_OF_RANGE}:  # Changed gradients may fit after all.
                 plan = AllReduce().plan(self.state, plan.number, self.ctx.node)
+            self.sequence -= 1  # It must stay equal to that of other shards, which may not repeat.
             mean = cast(GradientMean, self._start(plan, BLOCKING, context))
             mean.admit_remaining()
         mean.start_applying()

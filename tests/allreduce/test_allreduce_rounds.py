@@ -7,6 +7,7 @@ import pytest
 
 from gossip_hvd.allreduce.parts import Sum
 from gossip_hvd.buffer.layout import Field, Layout
+from gossip_hvd.buffer.sampling import places_of_blocks
 from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.methods import AllReduce, RotatedAllReduce, RoundedAllReduce, Schedule
 from gossip_hvd.methods.plan import GRADIENTS
@@ -75,6 +76,8 @@ def test_one_matrix_out_of_range_on_one_node_makes_the_step_exact(timing, factor
     rows[2, place(6)] *= np.float32(factor)
     assert all(is_exact(averaged(simulation, rows), rows))
     assert {engine.ctx.rms.rounds for engine in simulation.engines} == {1}
+    # The ranks that hold other shards of a model may not repeat, and must still use the same tags.
+    assert {engine.rounds.sequence for engine in simulation.engines} == {2}
 
 
 def test_a_matrix_is_judged_as_a_whole_if_it_lies_in_several_shards():
@@ -100,6 +103,10 @@ def test_range_error_and_noise_are_summed_up_for_each_tensor(method):
         assert sums[Sum.SQUARES] == pytest.approx(2 / 3 * np.square(values).sum(), rel=0.05)
         error = np.square((mean - exact)[place(field)]).sum()
         assert sums[Sum.ERROR] / 9 + sums[Sum.ERROR_OF_MEAN] == pytest.approx(error, rel=0.1)
+
+
+def test_the_check_of_the_error_samples_only_tensors_that_are_quantized():
+    assert [*places_of_blocks(dict(enumerate(SHAPES)))] == [*MATRICES]
 
 
 def test_the_ranks_of_a_node_pass_on_the_means_still_encoded():

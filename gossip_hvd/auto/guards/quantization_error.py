@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from gossip_hvd.allreduce.parts import travels_exactly
 from gossip_hvd.auto.candidates import ALL_REDUCES, HOST_FP16, LOSSY
 from gossip_hvd.auto.findings import QUANTIZATION_ERROR, Finding
 from gossip_hvd.auto.guards.codec_error import (
@@ -68,6 +69,8 @@ class QuantizationError(Check):
         if engine is None or len(sampler.session.cluster.nodes) == 1:
             return False
         if sampler.chooses_method and not sampler.all_reduces:
+            return False
+        if not sampler.chooses_method and all(map(travels_exactly, engine.layout.fields)):
             return False
         is_early = self._sent < (WINDOW if self._has_values else MOST_STEPS)
         is_turn = sampler.rounds % PERIOD == 0 and not tuner_of(engine).has_short_host_steps

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import contextmanager
 
 import pytest
@@ -74,8 +75,9 @@ def test_the_running_rms_is_saved_and_loaded_where_the_gpu_keeps_it():
         nodes = Nodes(device, FIVE_LEVELS, "atc", node_size=1)
         nodes.train(3)
         for engine in nodes.sim.engines:
+            saved = plain_state(engine)
             assert engine.ctx.rms.on_device
-            set_state(engine, checked(plain_state(engine), engine))
+            set_state(engine, checked(saved, engine))
         assert torch.equal(nodes.train(1), expected)
     assert all(engine.ctx.rms.on_device for engine in nodes.sim.engines)
 
@@ -86,6 +88,14 @@ def test_without_triton_the_c_loops_take_over_and_one_line_says_so(monkeypatch, 
         assert torch.equal(nodes.train(2), expected)
     assert use_the_c_loops(nodes) == {True}
     assert len([text for text in caplog.messages if "Triton is not installed" in text]) == 1
+
+
+def test_so_they_do_if_triton_cannot_be_imported(monkeypatch, caplog):
+    monkeypatch.setattr(kernel_check, "find_spec", lambda _: True)
+    monkeypatch.setitem(sys.modules, "gossip_hvd.allreduce.launches", None)
+    with both(node_size=1) as (expected, nodes):
+        assert torch.equal(nodes.train(2), expected)
+    assert len([text for text in caplog.messages if "ModuleNotFoundError" in text]) == 1
 
 
 @WITH_TRITON
