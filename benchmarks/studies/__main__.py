@@ -22,7 +22,6 @@ from benchmarks.studies.adamw import (
     FOUR_NODES,
     OUTER_LONG,
     OUTER_TUNED,
-    OVERLAP_ADAMW,
     ROTATED_ADAMW,
 )
 from benchmarks.studies.backward import CLIPPED_IMAGES, CLIPPED_TEXT
@@ -30,7 +29,6 @@ from benchmarks.studies.contract import Study
 from benchmarks.studies.contraction import Contraction
 from benchmarks.studies.gossipgrad import GOSSIPGRAD
 from benchmarks.studies.large_batches import LARGE_BATCHES
-from benchmarks.studies.late import LATE
 from benchmarks.studies.losses import Losses
 from benchmarks.studies.recipe import RECIPE
 from benchmarks.studies.results import FOLDER, Results, complete, repeat_one
@@ -52,7 +50,6 @@ STUDIES: Mapping[str, Study] = {
     "accurate_text": ACCURATE_TEXT,
     "accurate_adamw": ACCURATE_ADAMW,
     "accurate_adamw_4": FOUR_NODES,
-    "overlap_adamw": OVERLAP_ADAMW,
     "rotated_adamw": ROTATED_ADAMW,
     "accurate_batches": ACCURATE_BATCHES,
     "pretrained": PRETRAINED,
@@ -73,7 +70,6 @@ STUDIES: Mapping[str, Study] = {
     "sparse_text": SPARSE_TEXT,
     "sparse_images": SPARSE_IMAGES,
     "sparse_pretrained": SPARSE_PRETRAINED,
-    "late": LATE,
     "contraction": Contraction(),
     "scaling": SCALING,
     "sites": SITES,

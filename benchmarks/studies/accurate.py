@@ -17,9 +17,8 @@ from benchmarks.studies.recipe import RECIPE, RECIPES, WHERE
 from benchmarks.studies.text import TEXT, Text
 
 ALLREDUCE, ROUNDED, FOUR = "all-reduce", "accurate", "accurate, 4 bits"
-SPLIT, ATC, AWC = "accurate, AWC", "decentralized", "decentralized, AWC"
+ATC, AWC = "decentralized", "decentralized, AWC"
 BOTH = {ALLREDUCE: "--method allreduce", ROUNDED: "--recipe accurate"}
-OVERLAPPING = "--recipe accurate --timing awc"
 ROTATED, TWO_BITS = "rotated, 2 bits", "--method rotated_allreduce"
 ALL = {**BOTH, ATC: "--recipe decentralized"}
 
@@ -120,8 +119,8 @@ ACCURATE = Priced(
     about="64 nodes with batches of 16 images take 600 steps, all with the learning rate that is "
     "best for all-reduce. *Accurate* and *decentralized* are "
     "[the recipes](../../docs/reference/choosing.md#recipes), "
-    "which were chosen with other seeds. The first is a rounded all-reduce, which under AWC waits "
-    "for a small part of the mean only; the second is gossip. *Rotated* is "
+    "which were chosen with other seeds. The first is a rounded all-reduce; the second is "
+    "gossip. *Rotated* is "
     "[`rotated_allreduce`](../../docs/reference/methods.md#rotated_allreduce). "
     "Bits include scales, first rounds, and rows that travel again in full.",
     common=RECIPE.common,
@@ -131,7 +130,6 @@ ACCURATE = Priced(
     methods={
         **BOTH,
         FOUR: "--recipe accurate --option bits=4",
-        SPLIT: OVERLAPPING,
         ROTATED: TWO_BITS,
         ATC: ALL[ATC],
         AWC: "--recipe decentralized --timing awc",
@@ -148,7 +146,7 @@ ACCURATE = Priced(
                 (ALLREDUCE, WHERE),
                 -0.3,
             )
-            for name in (ROUNDED, FOUR, SPLIT, ROTATED, ATC, AWC)
+            for name in (ROUNDED, FOUR, ROTATED, ATC, AWC)
         ),
         Claim("Pull makes Crossover-SGD more accurate.", ("pull", WHERE), ("Crossover", WHERE)),
         Claim(
@@ -187,11 +185,9 @@ PRETRAINED = FineTuning(
     rate=1e-3,
     seeds=5,
     conditions={"4 nodes": "--nodes 4 --batch 8", "8 nodes": "--nodes 8 --batch 4"},
-    methods={**BOTH, SPLIT: OVERLAPPING, ROTATED: TWO_BITS},
+    methods={**BOTH, ROTATED: TWO_BITS},
     claims=tuple(
-        claim
-        for of in (ROUNDED, SPLIT, ROTATED)
-        for claim in same_loss("4 nodes", "8 nodes", of=of)
+        claim for of in (ROUNDED, ROTATED) for claim in same_loss("4 nodes", "8 nodes", of=of)
     ),
 )
 

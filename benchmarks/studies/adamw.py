@@ -5,9 +5,7 @@ from dataclasses import replace
 from benchmarks.studies.accurate import (
     ALLREDUCE,
     BOTH,
-    OVERLAPPING,
     ROTATED,
-    SPLIT,
     TWO_BITS,
     FixedRate,
     PricedText,
@@ -95,15 +93,6 @@ FOUR_NODES = replace(
     seeds=40,
     conditions={"4 nodes": "--nodes 4 --batch 8"},
     claims=same_loss("4 nodes"),
-)
-
-OVERLAP_ADAMW = replace(
-    FOUR_NODES,
-    title="The recipe with AdamW under AWC",
-    about='The same with `timing="awc"`. The model is 64 values wide, so its matrices have '
-    "only 8 to 12 directions that are not delayed.",
-    methods={ALLREDUCE: BOTH[ALLREDUCE], SPLIT: OVERLAPPING},
-    claims=same_loss("4 nodes", of=SPLIT),
 )
 
 ROTATED_ADAMW = replace(

@@ -26,9 +26,9 @@ QUESTIONS = {
     "What do the options against late machines cost?": "stragglers",
     "Can gossip match all-reduce on 64 nodes?": "recipe",
     "Do sites cost accuracy?": "sites",
-    "Do the recipes match all-reduce on images?": "accurate accurate_batches late",
+    "Do the recipes match all-reduce on images?": "accurate accurate_batches",
     "Do the recipes match all-reduce on text?": (
-        "accurate_text accurate_adamw accurate_adamw_4 overlap_adamw rotated_adamw pretrained"
+        "accurate_text accurate_adamw accurate_adamw_4 rotated_adamw pretrained"
     ),
     "Is a hundredth of the bytes enough?": "outer outer_tuned outer_long",
     "Do more machines pay with 250 times fewer bytes?": (

@@ -15,7 +15,6 @@ from benchmarks.studies.__main__ import STUDIES
 from benchmarks.studies.claims import Interval, student
 from benchmarks.studies.contraction import GRAPHS, Contraction
 from benchmarks.studies.grid import Claim, Grid, next_power
-from benchmarks.studies.late import LATE, Directions
 from benchmarks.studies.results import FOLDER, Results, repeat_one
 from benchmarks.studies.sparse import SPARSE_IMAGES
 from benchmarks.studies.sparse_rivals import PowerSGD, SparseLoCo
@@ -90,9 +89,7 @@ def test_a_study_tunes_rates_before_its_seeds_and_can_be_continued(tmp_path: Pat
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize(
-    "study", [s for s in STUDIES.values() if isinstance(s, Grid) and s is not LATE]
-)
+@pytest.mark.parametrize("study", [s for s in STUDIES.values() if isinstance(s, Grid)])
 def test_the_command_simulate_accepts_the_methods_of_a_study(study: Grid) -> None:
     for options in study.methods.values():
         asked = f"simulate --problem consensus --nodes 8 --steps 1 {options}"
@@ -107,20 +104,6 @@ def test_runs_on_the_texts_of_two_pythons_are_not_compared() -> None:
     found[next(iter(found))] = {**run, "python": ["3.12.1"]}
     with pytest.raises(ValueError, match="two versions of Python"):
         study.findings(found)
-
-
-def test_a_direction_is_in_time_only_after_a_gradient_has_shown_it() -> None:
-    directions, gradient = Directions(20, 1), np.outer(np.arange(20), [1.0, -2.0])
-    assert np.linalg.norm(directions.late(gradient)) > np.linalg.norm(gradient) / 2
-    assert directions.late(gradient) == pytest.approx(0)
-
-
-def test_a_late_mean_with_all_directions_in_time_is_allreduce() -> None:
-    task = "--problem teacher --nodes 2 --steps 8 --every 8 --rate 0.2 --seed 0"
-    wanted = pytest.approx(LATE.run(f"{task} --method allreduce")["merged_loss"], abs=1e-3)
-    assert LATE.run(f"{task} --timely 64 --exact 0")["loss"] == wanted
-    assert LATE.run(f"{task} --timely 0 --exact 8")["loss"] == wanted
-    assert LATE.run(f"{task} --timely 0 --exact 0")["loss"] != wanted
 
 
 def test_the_sparse_study_tunes_the_rivals() -> None:
