@@ -13,7 +13,7 @@ from typing import Any
 from gossip_hvd.addresses import read_address, read_addresses, read_listen_address
 from gossip_hvd.errors import ConfigError, nearest, unknown
 from gossip_hvd.methods.recipes import AUTO, BASELINE, RECIPE_NAMES
-from gossip_hvd.methods.registry import ALIASES, METHODS
+from gossip_hvd.methods.registry import ALIASES, METHODS, SPLIT
 from gossip_hvd.quantities import read_rate, read_ratio, read_time
 from gossip_hvd.topology import sites
 
@@ -149,7 +149,7 @@ VARIABLES: dict[str, Variable] = {
         "slows the link between nodes down, to try a slow link on one machine",
     ),
     "METHOD": Variable(
-        _name_of((AUTO, BASELINE, *METHODS), **ALIASES),
+        _name_of((AUTO, BASELINE, *METHODS, SPLIT), **ALIASES),  # ``method_of`` refuses the last.
         None,
         f"one of {', '.join([AUTO, BASELINE, *sorted(METHODS)])}",
         "the method of a program that names none; baseline is plain Horovod or DDP",

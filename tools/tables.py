@@ -124,19 +124,18 @@ def choices() -> str:
     return f"{markdown(head, rows)}\n{DEFAULT}\n\n{LEGEND}\n"
 
 
-def features_of(method: Method, delayed: Method | None = None) -> dict[str, str]:
-    """One row of the feature matrix; ``delayed`` is a recipe's method under delayed timing."""
-    needs, late = method.needs, delayed or method
+def features_of(method: Method) -> dict[str, str]:
+    """One row of the feature matrix."""
+    needs = method.needs
     knows = needs.optimizers or ("SGD", "Adam", "AdamW")
     in_keras = [one for one in knows if one != "SGD" or not why_no_keras_sgd(method.fitted(one))]
-    tape = NO if why_no_tape(method, "atc") else YES
     return {
         "backward": "blocks" if why_it_blocks(method) else YES,
-        "delayed": NO if "awc" not in late.timings else YES if late.needs.late else "no effect",
+        "delayed": NO if "awc" not in needs.timings else YES if needs.late else "no effect",
         "quantization": "`wire_dtype`" if needs.gossiped else "`bits`" if needs.quantized else NO,
         "PyTorch": ", ".join(needs.optimizers) or YES,
         "Keras": YES if not needs.optimizers and "SGD" in in_keras else ", ".join(in_keras) or NO,
-        "tape": "not delayed" if tape == YES and why_no_tape(late, "awc") else tape,
+        "tape": NO if why_no_tape(method) else YES,
         "GPU": "by chunks" if runs_on_device(method) else "whole copy",
         "lost nodes": NO if why_no_node_loss(method, NODES) else YES,
     }
@@ -151,8 +150,7 @@ def features() -> str:
         label = " ".join(filter(None, (", ".join(f"`{n}`" for n in names), PAPERS.get(name))))
         rows[label] = features_of(method_of(name))
     for name, recipe in RECIPES.items():
-        delayed = method_of(recipe.overlapping or recipe.method)
-        rows[f'`recipe="{name}"`'] = features_of(method_of(recipe.method), delayed)
+        rows[f'`recipe="{name}"`'] = features_of(method_of(recipe.method))
     head = [
         key for key in next(iter(rows.values())) if any(row[key] != YES for row in rows.values())
     ]

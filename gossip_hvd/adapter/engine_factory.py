@@ -189,7 +189,7 @@ class EngineFactory:
             segments=AUTO if options.auto_segments else None,
             method=AUTO if options.is_auto_method else None,
         )
-        if AUTO not in asked or method.reduces_late(of_method(asked.timing)):
+        if AUTO not in asked:
             return Tuner(**common)
         auto = AutoOptions(
             method,

@@ -31,8 +31,6 @@ class FirstRounds:
         Returns:
             The sentence, once there were enough rounds and two of them have exchanged something.
         """
-        if engine.warming_up:
-            return None
         options = engine.timing, engine.wire_dtype, engine.method
         if options != self._options:  # Earlier rounds had other bytes.
             self._options = options

@@ -25,7 +25,7 @@ from gossip_hvd.job.first_lines import Start
 from gossip_hvd.methods import METHODS, Crossover, Method, method_of
 from gossip_hvd.methods.drift_correction import DriftCorrection, require_no_staleness
 from gossip_hvd.methods.plan import BACKWARD, BLOCKING, LONGEST, PAPERS, TIMINGS
-from gossip_hvd.methods.recipes import AUTO, BASELINE, RECIPES, take_recipe
+from gossip_hvd.methods.recipes import AUTO, BASELINE, take_recipe
 from gossip_hvd.settings import compared, given, setting
 from gossip_hvd.transport.traffic import Traffic
 
@@ -73,8 +73,7 @@ method: how nodes train together; by default ``GOSSIP_HVD_METHOD``. Without one,
 recipe: by default ``GOSSIP_HVD_RECIPE``. ``"auto"`` measures the link, and chooses
     ``timing`` and ``wire_dtype`` for ``method`` unless they are given. The others are
     tested combinations, in place of ``method``. ``"accurate"`` is an all-reduce of
-    gradients quantized to 7 bits, so all nodes keep equal weights. With
-    ``timing="delayed"``, also if ``"auto"`` chooses that, it sends 4 bits instead of 7.
+    gradients quantized to 7 bits, so all nodes keep equal weights.
     ``"decentralized"`` is gossip with three peers in 4 bits, after 25 steps of all-reduce.
     ``"sparse"`` sends 250 times fewer bytes, or as its option ``compression_ratio`` says.
 lr_correction: True gives the steps the length that they have under Horovod. With Adam,
@@ -272,7 +271,7 @@ def choose(
         segments: as given.
     """
     options.update(recipe_from_environment(method, options))
-    recipe, bits = options.get("recipe"), options.get("bits")
+    recipe = options.get("recipe")
     implied = Crossover.name if _asks_for_gossip(options, segments) else DEFAULT
     method, default = take_recipe(method, options), options.get("timing") is None
     named = setting("METHOD", method) or implied
@@ -307,8 +306,7 @@ def choose(
     if default or common.timing == BACKWARD:
         reason = blocks(chosen) or why_it_blocks(chosen)
         common = replace(common, timing="atc" if reason else BACKWARD)
-    loud = bool(reason and not default)
-    note = _fewer_bits(chosen, common.timing, recipe if bits is None else None)
+    loud, note = bool(reason and not default), ""
     if common.is_auto_method:
         return chosen, common, Start(common.typed_name(chosen), AUTO, "", False)
     if recipe == AUTO and not (AUTO in (common.timing, common.wire_dtype) or common.auto_segments):
@@ -399,19 +397,6 @@ def _for_a_shared_model(method: Method, given: EngineOptions, *, default: bool) 
             "timing='delayed'."
         )
     return options
-
-
-def _fewer_bits(method: Method, timing: str, recipe: str | None) -> str:
-    """A sentence if delayed timing gives a quantized all-reduce another bit width; else empty."""
-    blocking = method_of(RECIPES[recipe].method) if recipe in RECIPES else method
-    usual, delayed = (one.options().get("bits") for one in (blocking, blocking.delayed()))
-    if usual == delayed:
-        return ""
-    if timing == AUTO:
-        return f"If 'auto' chooses timing 'delayed', gradients get {delayed} bits, not {usual}."
-    if recipe in RECIPES and timing == "awc":
-        return f"With timing 'delayed', recipe {recipe!r} sends {delayed} bits, not {usual}."
-    return ""
 
 
 def require_reducible(hvd: Any, op: Any, predivide: float, passes: int) -> None:

@@ -66,10 +66,6 @@ class Announcer:
         arguments = self._arguments(kept, review, rounds, overlaps=overlaps)
         rounds_in_step = self._steps.rounds_in_one
         since //= rounds_in_step
-        if kept not in state.timings:
-            exchange = self._in_words(kept, rounds.method, review)
-            self._say(messages.changed_without_trial(exchange, arguments, self._typed, since))
-            return
         before, estimates = self.choice, Estimates(review.job, state.timings)
         seconds = {one: rounds_in_step * estimates.step(one) for one in state.timings}
         choice = self.choice = MeasuredChoice(
@@ -127,11 +123,8 @@ class Announcer:
             return "" if config.is_host else f"{config}"
         if config.timing == BACKWARD and not overlaps:
             config = config._replace(timing=BLOCKING)
-        method = rounds.method
         if review.job.chooses_method:
             rate = ", lr_correction=True" if review.job.optimizer is OptimizerKind.CORRECTED else ""
             drift = ", drift_correction=True" if rounds.drift_correction else ""
             return f"method={self._method.name!r}, {config}{rate}{drift}"
-        if method == self._method:
-            return f"{config}"
-        return f"method={method.name!r}, bits={method.options()['bits']}, {config}"
+        return f"{config}"

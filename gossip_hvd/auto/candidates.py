@@ -141,11 +141,10 @@ def candidates(
         all_reduces = (ExchangeConfig(timing, None, method=name) for name in names)
         return (*all_reduces, *candidates(asked._replace(method=None), method, nodes))
     given = {name: value for name, value in asked._asdict().items() if value != AUTO}
-    timings = method.delayed().timings
     found = (
         config._replace(**given)
         for config, row in _ROWS.items()
-        if "timing" in given or of_method(config.timing) in timings
+        if "timing" in given or of_method(config.timing) in method.timings
         if not config.has_one_peer or ("segments" not in given and nodes in row.nodes)
     )
     return tuple(dict.fromkeys(found))
@@ -154,9 +153,8 @@ def candidates(
 def open_options(method: Method, given: Collection[str]) -> list[str]:
     """Return the names of the options that ``recipe="auto"`` may choose beside those given."""
     needs = method.needs
-    can_delay = "awc" in needs.timings and needs.late and bool(needs.gossiped)
     matters = {
-        "timing": can_delay or method.delayed().reduces_late("awc"),
+        "timing": "awc" in needs.timings and needs.late and bool(needs.gossiped),
         "wire_dtype": WEIGHTS in needs.gossiped,
         "segments": can_share_peers(method),
     }

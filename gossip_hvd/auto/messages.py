@@ -123,14 +123,6 @@ def announcement(
     return f"{line} For a run without trials, pass {choice.arguments}{in_place_of(typed)}."
 
 
-def changed_without_trial(exchange: str, arguments: str, typed: str, number: int) -> str:
-    """Say that the job takes a candidate from which it cannot return."""
-    return (
-        f"{typed} uses {exchange} from step {number + 1} on, since the link is slow. To begin "
-        f"with it, pass {arguments} in place of {typed}."
-    )
-
-
 def will_not_gossip(cause: str) -> str:
     """Say why ``method="auto"`` chooses among the all-reduces only."""
     return f"It will not gossip, since {cause}."

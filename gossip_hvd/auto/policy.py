@@ -170,8 +170,6 @@ def update(state: PolicyState, review: Review) -> PolicyState:
         state, wanted = replace(state, has_timed_start=False), state.candidates[0]
     if wanted is None:
         return _settle(state, review, estimates)
-    if review.job.cannot_return_from(wanted):
-        return replace(_change_to(state, wanted, review), kept=wanted, usual=review.steps)
     return replace(_change_to(state, wanted, review), usual=None)
 
 
@@ -364,8 +362,6 @@ def _is_worth_a_trial(
 ) -> bool:
     kept = state.kept
     if config == kept or not estimates.model.allows(config):
-        return False
-    if state.is_first_look and review.job.cannot_return_from(config):
         return False
     is_new = config not in state.timings
     if is_new and EVIDENT * estimates.cost(config) < estimates.cost(kept):

@@ -112,7 +112,7 @@ class _Ballot(NamedTuple):
 
     Attributes:
         steps: the last ones.
-        latency, bits, values, is_tiny: see ``StepModel``.
+        latency, bits, is_tiny: see ``StepModel``.
         samples: how many ``StepSample`` the rank with the fewest has.
         mean_wait: in these.
         is_shuffled, forbids_gossip: see ``Evidence``.
@@ -125,7 +125,6 @@ class _Ballot(NamedTuple):
     steps: RecentSteps
     latency: float
     bits: float
-    values: float
     is_tiny: bool
     samples: int
     mean_wait: float
@@ -248,11 +247,11 @@ class Tuner(FixedOptions):
         ]
         values, nbytes = sum(one.size for one in fields), sum(one.nbytes for one in fields)
         link = ctx.asking.link
-        model = StepModel(
+        stages = 2 if method.needs.replicated else 1
+        return StepModel(
             bits=8 * nbytes / values if values else 8,
             is_tiny=nbytes < FEW_BYTES,
-            latency=link.round_trip / 2 if link.credit else 0.0,
-            values=values,
+            latency=stages * link.round_trip / 2 if link.credit else 0.0,
             nodes=len(ctx.nodes),
             optimizer=self.optimizer,
             is_default=auto is not None and auto.typed == THE_JOB,
@@ -262,11 +261,6 @@ class Tuner(FixedOptions):
             drift_correction=ctx.drift_correction,
             host_widening=self._host.widening if auto and self._host else 1.0,
         )
-        if not method.needs.replicated:
-            return model
-        plans = (one.plan(rounds.state, 0, ctx.node) for one in (method, method.delayed()))
-        bits, delayed_bits = (plan.stages[0].bits or 32 for plan in plans)
-        return model._replace(latency=2 * model.latency, split=delayed_bits / bits)  # two stages
 
     def take_finding(self, finding: Finding) -> bool:
         """Take what a check has found; return whether the job acts on it, and needs no warning."""
@@ -389,8 +383,7 @@ class Tuner(FixedOptions):
         """Run the round that is due, time it, and review the options if that is due too."""
         rounds, timer = self.rounds, self.timer
         number, device = rounds.number, rounds.ctx.values.device
-        # A delayed all-reduce would lose its late gradients by a return.
-        reviews = self._auto is not None and not rounds.method.reduces_late(rounds.timing)
+        reviews = self._auto is not None
         is_timed = not (device and reviews) or self._rounds_to_review <= TRIAL
         is_timed = is_timed and not self.may_skip_round
         on_device, timer.device_step = timer.device_step, None
@@ -477,7 +470,6 @@ class Tuner(FixedOptions):
             job = self.job_model()._replace(
                 latency=agreed.latency,
                 bits=agreed.bits,
-                values=agreed.values,
                 is_tiny=agreed.is_tiny,
                 late=late,
             )
@@ -511,7 +503,6 @@ class Tuner(FixedOptions):
             steps=self._window.recent_steps(self.rounds.ctx.asking.link.rate),
             latency=job.latency,
             bits=job.bits,
-            values=job.values,
             is_tiny=job.is_tiny,
             samples=len(samples),
             mean_wait=fmean(one.waited for one in samples) if samples else 0.0,

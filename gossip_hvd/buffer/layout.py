@@ -106,7 +106,7 @@ class Field:
         size: number of elements.
         itemsize: bytes of one element.
         block: the block of the model it belongs to; fields of one block share a segment.
-        shape: its axes, in the order in which they lie in memory; empty if that is not known.
+        shape: its axes; empty if they are not known.
     """
 
     name: str

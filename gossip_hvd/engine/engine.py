@@ -205,8 +205,6 @@ class Engine:
 
     def after_step(self) -> Steps:
         """Run the rounds that are due, after the optimizer has stepped or skipped its step."""
-        if self.rounds.vectors and self.in_step:
-            self.rounds.vectors.reducer.stepped()
         for action in self.scheduler.actions("after_step"):
             if action.kind == "after_step":  # The method's hook completes the step.
                 self._apply_action(action)
@@ -228,8 +226,6 @@ class Engine:
         self._changes.replaced()
         for action in self.scheduler.actions("replaced"):
             self._apply_action(action)
-        if self.rounds.vectors:
-            self.rounds.vectors.reducer.replaced()
 
     # The scheduler's actions -------------------------------------------------------------------
 
@@ -248,7 +244,6 @@ class Engine:
 
         def run() -> Steps:  # The tuner may change the method's state first.
             yield from self.rounds.run(self._method_context())
-            self._checks.note_round()
 
         if action.kind == "resynchronize" and self.method.when(action.number) == "reduction":
             yield from self.membership.resynchronize()  # The step needs the round all the same.
@@ -596,12 +591,6 @@ class Engine:
         return self.rounds.scheduler.current_step is not None
 
     @property
-    def warming_up(self) -> bool:
-        """Whether the method's ``Reducer`` is still in its first, plain rounds."""
-        vectors = self.rounds.vectors
-        return vectors is not None and self.number <= vectors.reducer.warm_up
-
-    @property
     def alone(self) -> bool:
         """True with one node whose ranks have equal weights: nothing is exchanged."""
         return self.rounds.alone
@@ -609,7 +598,7 @@ class Engine:
     @property
     def in_flight(self) -> bool:
         """True while an exchange is under way behind the computation."""
-        return bool(self.rounds.flying or self.rounds.late_means)
+        return bool(self.rounds.flying)
 
     @property
     def unsent_bytes(self) -> int:

@@ -118,9 +118,7 @@ class GradientMean(InFlight):
     def needs_vote(self) -> bool:
         """Whether ``objections`` must come before ``start_applying``; equal on all ranks."""
         spec = self.spec
-        return spec.may_be_discarded and bool(
-            spec.rules.starts_in_backward or self._buckets.is_quantized or spec.note.size
-        )
+        return bool(spec.rules.starts_in_backward or self._buckets.is_quantized or spec.note.size)
 
     def objections(self) -> Generator[Subject, None, set[Objection]]:
         """Return those of any rank, and exchange the method's notes; all chunks are admitted.

@@ -41,11 +41,10 @@ from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.scheduler import Action, Scheduler
 from gossip_hvd.engine.update import Update
 from gossip_hvd.engine.vote import unanimous_in_node
-from gossip_hvd.engine.weights.vectors import Vectors
 from gossip_hvd.errors import PlanError
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.allreduce import AllReduce
-from gossip_hvd.methods.contract import WAIT, Context, Method, State
+from gossip_hvd.methods.contract import Context, Method, State
 from gossip_hvd.methods.drift_correction import (
     SECOND_MOMENT_DTYPE,
     DriftCorrection,
@@ -56,7 +55,6 @@ from gossip_hvd.methods.plan import (
     BACKWARD,
     BLOCKING,
     DELAYED,
-    GRADIENTS,
     VARIANCE,
     Round,
     exact_mean,
@@ -83,9 +81,7 @@ class RoundRunner:
         scheduler: which rounds have run, and what follows from an event.
         sequence: the number of the last flight, equal on all ranks.
         flying: the flights that travel while the program computes, the oldest first.
-        late_means: the all-reduces of ``vectors`` that travel while the program computes.
         early: the flight that has started during backward, until it is due; else None.
-        vectors: what the method averages in place of the gradients; None if it has no ``Reducer``.
         unpruned: whether this step has yet to clear the method's arrays where weights are zero.
         one_peer: whether all segments have the peers of the first one; see ``reconfigure``.
         replaces_host: whether the exact all-reduce takes the place of a ``HostAllReduce``.
@@ -109,7 +105,6 @@ class RoundRunner:
         self.progress, self.membership = progress or CallerProgress(), membership
         self.flying: list[Flight] = []
         self.early: InFlight | None = None
-        self.late_means: list[GradientMean] = []
         self.ctx = ctx
         self.one_peer = self.replaces_host = False
         self._given_method, self._given_timing, self._bucket = method, timing, 0
@@ -127,12 +122,11 @@ class RoundRunner:
             Buffers() for _ in range(self.scheduler.max_in_flight + 1 - len(ctx.buffers))
         ]
         self.ctx, self.flying, self.early, self.sequence, self.unpruned = ctx, [], None, 0, False
-        self.late_means, self.origin, self.origin_in_flight = [], 0.0, 0.0
+        self.origin = self.origin_in_flight = 0.0
         self.last_plan: Round | None = None
         self._second_moment: tuple[RankContext, Buffers] | None = None
         self._unreported: set[int] = set()  # the flights whose notes the method has yet to get
         self.state = method.start(len(ctx.cluster.nodes), len(ctx.layout.segments), self._seed)
-        self.vectors = Vectors.of(ctx, method, self.timing, self.staleness)
 
     def reconfigure(
         self, all_reduce: Method | None, timing: str, wire_dtype: str | None, *, one_peer: bool
@@ -142,22 +136,18 @@ class RoundRunner:
         Without an ``all_reduce`` the given method runs.
         """
         delays = timing == DELAYED and plain_name(self._given_timing) != DELAYED
-        method = self._given_method.delayed() if delays else self._given_method
-        self.retime(all_reduce or method, timing, wire_dtype)
+        self.retime(all_reduce or self._given_method, timing, wire_dtype)
         self.one_peer = one_peer
         self._bucket = self.ctx.bucket or self._bucket  # Only undelayed gossip has buckets.
         self.ctx = self.ctx.recut(bucket=0 if delays or all_reduce else self._bucket)
 
     def retime(self, method: Method, timing: str, wire_dtype: str | None) -> None:
         """Change method, timing and codec; all ranks must call, with nothing in flight."""
-        reduced_late = self.method.reduces_late(self.timing)
         if method != self.method:
             self.ctx.all_reducer.release()
         self.method, self._timing = method, timing
         self.scheduler = self.scheduler.with_method(method).with_timing(timing)
         self.ctx = self.ctx.recut(wire_dtype=wire_dtype)
-        if method.reduces_late(self.timing) != reduced_late:
-            self.vectors = Vectors.of(self.ctx, method, self.timing, self.staleness)
 
     @property
     def timing(self) -> str:
@@ -199,11 +189,9 @@ class RoundRunner:
     def run(self, context: Context) -> Steps:
         """Run the round that is due; a delayed one is left in flight."""
         number = self.number
-        previous = None if self.vectors else (yield from self._apply_older_flights())
+        previous = yield from self._apply_older_flights()
         yield from self.membership.begin_round(number)
-        if self.vectors:
-            yield from self._average_vectors(self.vectors)
-        elif isinstance(self.method, HostAllReduce) and not self.replaces_host:
+        if isinstance(self.method, HostAllReduce) and not self.replaces_host:
             self._count_round(context, None)  # A flight would load the gradients, and save them.
             self.sequence += 1
         else:
@@ -293,7 +281,6 @@ class RoundRunner:
             self._unreported.add(self.sequence)
         spec = RoundSpec(ctx, method, state, plan, self.sequence, timing, note)
         if is_all_reduce(method, plan, len(ctx.nodes)):
-            spec.may_be_discarded = on is None
             return GradientMean(spec, source)
         taken = [flight.buffers for flight in self.flying]
         return Flight(spec, next(one for one in ctx.buffers if one not in taken), source)
@@ -418,7 +405,7 @@ class RoundRunner:
 
     @property
     def _in_flight(self) -> list[InFlight]:
-        return [*self.flying, *self.late_means, *filter(None, [self.early])]
+        return [*self.flying, *filter(None, [self.early])]
 
     def poll(self) -> None:
         """Poll all flights once, unless a thread does it."""
@@ -487,7 +474,6 @@ class RoundRunner:
                 self.ctx.values.memory.load(self.method.writes)
             yield from self._finish_without_applying(early)
         yield from self._finish_flights(self.flying)
-        yield from self._finish_late_means()
         yield from self._finish_late_sends()
 
     @property
@@ -527,7 +513,10 @@ class RoundRunner:
     def mean_of(self, ctx: RankContext, slot: str, method: Method) -> Steps:
         """Replace a slot of the context's memory by its mean over nodes; drain first."""
         plan = exact_mean(self.number, ctx.node, len(ctx.cluster.nodes), slot)
-        flight = self._start_mean(ctx, method, weighted(plan, ctx.cluster.shares, ctx.node))
+        plan = weighted(plan, ctx.cluster.shares, ctx.node)
+        flight = self._start(plan, BLOCKING, on=(ctx, method))
+        flight.admit_remaining()
+        flight.start_applying()
         yield from _with_progress(flight, _until_done(flight))
 
     def share_second_moment(self, plan: Round) -> Steps:
@@ -548,48 +537,6 @@ class RoundRunner:
         ctx.values.memory.save(plan.slots)
         if self.ctx.late_sends.blocks_flight_after(self.sequence):
             yield from self._finish_late_sends()
-
-    def _start_mean(self, ctx: RankContext, method: Method, plan: Round) -> InFlight:
-        flight = self._start(plan, BLOCKING, on=(ctx, method))
-        flight.admit_remaining()
-        flight.start_applying()
-        return flight
-
-    def _start_vector(self, vectors: Vectors, key: str, number: int) -> None:
-        ctx, (method, _) = vectors.contexts[key], vectors.reducer.vectors[key]
-        mean = self._start_mean(ctx, method, method.plan(self.state, number, ctx.node))
-        if isinstance(mean, GradientMean):  # A single node has nothing to send.
-            self.late_means.append(mean)
-
-    def _finish_late_means(self) -> Steps:
-        means, self.late_means = self.late_means, []
-        for mean in means:
-            self.progress.release(mean)
-        while waiting := [mean for mean in means if not mean.poll()]:
-            yield waiting[0]
-
-    def _average_vectors(self, vectors: Vectors) -> Steps:
-        """Run a round in which the method computes the gradient from the means of its vectors."""
-        memory, number = self.ctx.values.memory, self.number
-        self.scheduler = self.scheduler.after(Action("post", number))
-        memory.load([GRADIENTS])
-        for key in vectors.reducer.round(number, [memory], vectors.values):
-            if key is WAIT:
-                yield from self._finish_late_means()
-            else:
-                self._start_vector(vectors, key, number)
-        memory.save([GRADIENTS])
-        for mean in self.late_means:
-            self.progress.take(mean)
-
-    def restore_vectors(self, saved: dict[str, Bytes]) -> None:
-        """Go on from ``Vectors.saved``, and send again what was in flight; all ranks must call."""
-        if vectors := self.vectors:
-            for key in vectors.reducer.restore(saved, vectors.values):
-                if self.number:
-                    self._start_vector(vectors, key, self.number - 1)
-            for mean in self.late_means:
-                self.progress.take(mean)
 
 
 def _in_buckets(plan: Round, ctx: RankContext, method: Method) -> Round:

@@ -35,7 +35,6 @@ from gossip_hvd.methods.rounded_allreduce import RoundedAllReduce
 from gossip_hvd.methods.schedule import Schedule
 from gossip_hvd.methods.slowmo import SlowMo
 from gossip_hvd.methods.sparse import Sparse
-from gossip_hvd.methods.split_allreduce import SplitAllReduce
 
 __all__ = [
     "METHODS",
@@ -65,7 +64,6 @@ __all__ = [
     "Silent",
     "SlowMo",
     "Sparse",
-    "SplitAllReduce",
     "State",
     "method_of",
     "restored",

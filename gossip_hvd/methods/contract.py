@@ -34,14 +34,12 @@ it, and a method needs no code for it
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import cached_property
 from statistics import fmean
-from typing import Any, ClassVar, Literal, NamedTuple, Protocol, TypeVar
+from typing import Any, ClassVar, Literal, NamedTuple, TypeVar
 
-from gossip_hvd.buffer.layout import Layout
-from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.buffer.mixing import Array, combine, mean
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.needs import Needs
@@ -220,55 +218,6 @@ class StepFactors(NamedTuple):
     lead: float = 0.0
 
 
-class Vector(NamedTuple):
-    """Flat float32 values that are averaged over the nodes.
-
-    Attributes:
-        values: a row for each node that the caller holds: one in a job, all in a simulation.
-        share: the columns that this rank sends.
-    """
-
-    values: Array
-    share: slice
-
-
-WAIT = None
-"""As an item of ``Reducer.round``: go on when all averages are complete."""
-
-
-class Reducer(Protocol):
-    """Computes the gradient of a step from averages of flat vectors, in place of their own mean.
-
-    Like a method it does no I/O: it names the vectors, and each is averaged by an ordinary round.
-    An average for which it does not wait travels during the next step.
-    """
-
-    @property
-    def vectors(self) -> Mapping[str, tuple[Method, int]]:
-        """By name, the method that averages a vector, and its size."""
-
-    @property
-    def warm_up(self) -> int:
-        """Rounds that wait for all averages, at first."""
-
-    def round(
-        self, number: int, nodes: Sequence[Memory], vectors: Mapping[str, Vector]
-    ) -> Iterator[str | None]:
-        """Replace the gradients of ``nodes[0]``; yields each vector to average, or ``WAIT``."""
-
-    def stepped(self) -> None:
-        """The last gradient has had its step."""
-
-    def replaced(self) -> None:
-        """The program has set other weights."""
-
-    def saved(self, vectors: Mapping[str, Vector]) -> dict[str, Bytes]:
-        """Copies of this rank's state, for a checkpoint."""
-
-    def restore(self, saved: Mapping[str, Bytes], vectors: Mapping[str, Vector]) -> Sequence[str]:
-        """Go on from some entries of ``saved``; returns the vectors that were being averaged."""
-
-
 def _need(read: Callable[[Needs], T]) -> cached_property[T]:
     """A field of ``Method.needs`` as an attribute of the method."""
     return cached_property(lambda method: read(method.needs))
@@ -376,18 +325,6 @@ class Method:
         """
         single = not plan.blocking and len(plan.stages) < 2
         return single and self.when(plan.number) == "step"
-
-    def delayed(self) -> Method:
-        """The method to which ``timing="auto"`` changes if it chooses ``"awc"``."""
-        return self
-
-    def reduces_late(self, timing: str) -> bool:
-        """Whether a part of the mean gradient arrives one step late with this timing."""
-        return False
-
-    def reducer(self, layout: Layout, nodes: int, staleness: int, held: int = 1) -> Reducer | None:
-        """What runs the rounds of ``held`` nodes if ``reduces_late``; None if ``plan`` will do."""
-        return None
 
     def begins(self, number: int) -> bool:
         """Whether ``begin`` is called again before this round, as it is before the first."""

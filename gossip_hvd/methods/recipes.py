@@ -3,8 +3,7 @@
 ``"auto"`` keeps the method, and leaves timing and wire to the job (``auto/``).
 
 ``"accurate"`` is for those who want all-reduce's result: all nodes step with one gradient, which
-travels in a few bits. It is not gossip, and every step waits for all nodes: for the whole mean, or
-with ``timing="awc"`` for a small part of it.
+travels in a few bits. It is not gossip, and every step waits for all nodes.
 
 ``"decentralized"`` is the most accurate gossip that we found for as many bytes:
 
@@ -37,18 +36,16 @@ class Recipe:
     Attributes:
         method: how nodes train together.
         wire_dtype: how values travel, unless the user says otherwise; None if the method decides.
-        overlapping: the method under AWC, if it is another one.
         timing: unless the user says otherwise; None for the usual default.
     """
 
     method: str | Method
     wire_dtype: str | None = None
-    overlapping: str | None = None
     timing: str | None = None
 
 
 RECIPES = {
-    "accurate": Recipe("rounded_allreduce", overlapping="split_allreduce"),
+    "accurate": Recipe("rounded_allreduce"),
     "decentralized": Recipe(Schedule({0: "allreduce", 25: Pull(Gossip(peers=3))}), "int4"),
     "sparse": Recipe(Sparse(), timing="delayed"),
 }
@@ -105,4 +102,4 @@ def take_recipe(method: str | Method | None, options: dict[str, Any]) -> str | M
     if name == "sparse":
         own = {key: options.pop(key) for key in Sparse().options() if key in options}
         return Sparse(**{key: value for key, value in own.items() if value is not None})
-    return (options.get("timing") in ("awc", "delayed") and recipe.overlapping) or recipe.method
+    return recipe.method

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Sequence
 from dataclasses import fields
 from typing import Any, TypeVar
@@ -16,6 +17,9 @@ METHODS: dict[str, type[Method]] = {}
 
 ALIASES = {"quantized_allreduce": "rounded_allreduce"}
 """Other names of methods. Checkpoints and records hold the name in ``METHODS`` only."""
+
+SPLIT = "split_allreduce"
+"""A method of releases up to 0.12.0, which their files may name."""
 
 M = TypeVar("M", bound=Method)
 
@@ -60,6 +64,11 @@ def method_of(named: str | Method, beside: Sequence[str] = (), **options: Any) -
     kind = METHODS.get(ALIASES.get(named, named))
     if named == Sparse.name:
         raise ConfigError("method 'sparse' is a recipe: say recipe='sparse'.")
+    if named == SPLIT:
+        raise ConfigError(
+            f"method {SPLIT!r} has been removed: say recipe='accurate', bits=4, without a delay. "
+            "As a phase or a base, use RoundedAllReduce(bits=4)."
+        )
     if named == "auto":
         raise ConfigError(
             "method 'auto' is chosen by a running job, which measures its steps: name a method "
@@ -79,6 +88,12 @@ def method_of(named: str | Method, beside: Sequence[str] = (), **options: Any) -
     if others:
         own["base"] = method_of(base, **others)
     return kind(**own)
+
+
+def _with_todays_methods(text: str) -> str:
+    """A stored text of a method, with the quantized all-reduce in place of ``SPLIT``."""
+    text = re.sub(r"\bSplitAllReduce\((bits=\d)[^()]*\)", r"RoundedAllReduce(\1)", text)
+    return text.replace(repr(SPLIT), "'rounded_allreduce'")
 
 
 def method_in(text: str) -> Method:
@@ -105,7 +120,7 @@ def method_in(text: str) -> Method:
         return kinds[node.func.id](**{str(one.arg): value(one.value) for one in node.keywords})
 
     try:
-        found = value(ast.parse(text, mode="eval").body)
+        found = value(ast.parse(_with_todays_methods(text), mode="eval").body)
     except (SyntaxError, TypeError) as error:
         raise ValueError(f"{text!r:.80} in place of a method: {error}") from None
     if not isinstance(found, Method):

@@ -33,7 +33,7 @@ from gossip_hvd.methods.allreduce import AllReduce
 from gossip_hvd.methods.contract import Method, State
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import Round
-from gossip_hvd.methods.registry import METHODS, registered
+from gossip_hvd.methods.registry import registered
 
 _NEEDS = replace(AllReduce().needs, averages=(), quantized=True)
 
@@ -92,12 +92,13 @@ class RoundedAllReduce(AllReduce):
     def needs(self) -> Needs:
         return _NEEDS
 
-    def delayed(self) -> Method:
-        """``split_allreduce``; the default of 7 bits becomes its default of 4."""
-        if self.name != RoundedAllReduce.name or self.is_normalized:
-            return self
-        given = {} if self.bits == RoundedAllReduce.bits else {"bits": self.bits}
-        return METHODS["split_allreduce"](**given)
+    def require_timing(self, timing: str) -> None:
+        if timing == "awc" and self.name == RoundedAllReduce.name:
+            raise ConfigError(
+                "timing='delayed' ('awc') does not fit the quantized all-reduce, whose steps wait "
+                "for the mean: leave out timing and staleness, and pass bits=4 to send fewer bytes."
+            )
+        super().require_timing(timing)
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
         if self.bits not in range(2, 9):
@@ -108,8 +109,8 @@ class RoundedAllReduce(AllReduce):
             raise ConfigError(f"levels={self.levels!r}: expected 5; for more levels, give bits.")
         if self.is_normalized and self.name != RoundedAllReduce.name:
             raise ConfigError(
-                f"a delayed or rotated all-reduce ({self.name!r}) cannot normalize its values: "
-                "leave out normalize and levels, or use recipe='accurate' without delayed timing."
+                f"method {self.name!r} cannot normalize its values: leave out normalize and "
+                "levels, or use recipe='accurate'."
             )
         if self.levels and self.bits != RoundedAllReduce.bits:
             raise ConfigError(f"levels={self.levels} beside bits={self.bits}: give one of them.")

@@ -10,19 +10,13 @@ from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
 
 
-def why_no_tape(method: Method, timing: str) -> str:
+def why_no_tape(method: Method) -> str:
     """Why ``DistributedGradientTape``, which sees only gradients, cannot run a method."""
     history = {MOMENTUM, VARIANCE} & {*method.reads, *method.writes}
     if method.needs_rate or method.needs_loss or history:
         return (
             f"method {method.name!r} needs the learning rate, the loss or the optimizer's history, "
             "and a tape sees none of them: use DistributedOptimizer."
-        )
-    if method.reduces_late(timing):
-        return (
-            f"method {method.name!r} with timing='delayed' gives most of a gradient to the next "
-            "step, and a tape does not see which gradients get a step: use DistributedOptimizer, "
-            "or timing='blocking'."
         )
     return ""
 

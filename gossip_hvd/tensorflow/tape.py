@@ -15,7 +15,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from functools import cache
 from typing import Any
 
@@ -82,7 +81,7 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
     ``tape.gradient`` then averages gradients over the ranks of a node, and mixes the weights with
     other nodes before it returns. The gossip belongs to the variables and goes on from tape to
     tape, since scripts make a new tape in every step. ``lr_correction`` needs an optimizer of Keras
-    to take the steps, and a tape refuses ``recipe="accurate"`` with ``timing="delayed"``.
+    to take the steps.
 
     Args:
         gradtape: a ``tf.GradientTape`` that has recorded the loss.
@@ -148,11 +147,8 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
         groups=num_groups if groups is None else groups,
     )
     chosen, engine, start = choose(method, options, segments=segments)
-    if reason := why_no_tape(chosen, engine.timing):
+    if reason := why_no_tape(chosen):
         raise ConfigError(reason)
-    if engine.timing == "auto" and chosen.delayed().reduces_late("awc"):
-        engine = replace(engine, timing="atc")  # The only one that a tape can have.
-        start = start._replace(timing="atc", note="")
     gradtape.__class__ = _distributed(type(gradtape))  # type: ignore[arg-type]
     ignored = names_given(device_dense=device_dense, device_sparse=device_sparse)
     gradtape._wrapping = Wrapping(chosen, engine, segments, how, ignored=ignored)

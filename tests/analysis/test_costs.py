@@ -103,9 +103,7 @@ def test_predicted_bytes_messages_and_memory_equal_the_engines(name: str) -> Non
             + sum(a.nbytes for a in (*e.ctx.values.replicas.values(),))
             for e in sim.engines
         ]
-        # The vectors of a split mean exist only for matrices, and this model has none.
-        absent = 9 * sim.layout.nbytes / 4 * ((name, timing) == ("split_allreduce", "awc"))
-        assert found.memory - absent == pytest.approx(max(held), rel=0.1 + keys)
+        assert found.memory == pytest.approx(max(held), rel=0.1 + keys)
 
 
 @pytest.mark.parametrize("stream", [1, 5])

@@ -43,7 +43,7 @@ NARROW = [(*case, wire) for case, wire in zip(CASES, cycle(WIDTHS), strict=False
 @pytest.mark.parametrize(("name", "timing", "wire"), LATEST + AT_ONCE + NARROW)
 def test_rounded_and_late_values_are_those_of_the_engine(name: str, timing: str, wire: str) -> None:
     row = ROWS[name]
-    stale = timing == "awc" and name != "split_allreduce"  # which refuses it
+    stale = timing == "awc"
     n, options = 3 + row.even, {"wire_dtype": wire, "staleness": 2 * stale}
     task, start = Quadratic.draw(n, 1.0), np.random.default_rng(3).normal(size=(n, 1))
     sim = simulation(row, n, timing, start=start, **options)

@@ -257,7 +257,7 @@ def test_default_options_are_stored_and_shown_as_before():
         ("quantized_allreduce", {"levels": 4}, "expected 5"),
         ("quantized_allreduce", {"levels": 5, "bits": 4}, "give one of them"),
         ("quantized_allreduce", {"normalize": "yes"}, "True or False"),
-        ("split_allreduce", {"normalize": True}, "cannot normalize"),
+        ("rotated_allreduce", {"normalize": True}, "cannot normalize"),
         ("rotated_allreduce", {"levels": 5}, "cannot normalize"),
         ("schedule", {"phases": {0: FIVE_LEVELS, 5: "crossover"}}, "cannot be a part"),
     ],

@@ -13,19 +13,18 @@ from tolerant_job import LAYOUT, TolerantJob
 
 from gossip_hvd.anywhere.elastic.transactions import Transactions
 from gossip_hvd.engine.weights.values import Values
-from gossip_hvd.methods import AllReduce, Crossover, DiLoCo, Sparse, SplitAllReduce
+from gossip_hvd.methods import AllReduce, Crossover, DiLoCo, Sparse
 from gossip_hvd.methods.plan import VARIANCE
 from gossip_hvd.observe.account import Account
 from gossip_hvd.observe.waits import with_waits_marked
 
-SPARSE, SPLIT = Sparse(50, gain=1.0, turns=2), SplitAllReduce(warm_up=1)
+SPARSE = Sparse(50, gain=1.0, turns=2)
 
 JOBS = {
     "sparse": partial(TolerantJob, (1, 1, 1), SPARSE, "delayed"),
     "sparse, nodes of several ranks": partial(TolerantJob, (2, 1, 3), SPARSE, "delayed"),
     "sparse, blocking": partial(TolerantJob, (1, 2, 1), SPARSE, "blocking"),
     "all-reduce": partial(TolerantJob, (1, 2, 1), AllReduce(), "backward"),
-    "delayed all-reduce": partial(TolerantJob, (1, 1, 1), SPLIT, "delayed"),
 }
 
 
@@ -207,7 +206,6 @@ def test_a_merge_ends_alike_on_all_survivors_whenever_a_node_dies():
 DELAYED = {
     "int8": (Crossover(), "int8"),
     "sparse": (SPARSE, None),
-    "accurate": (SPLIT, None),
 }
 """The recommended options that are delayed: the method, and its ``wire_dtype``."""
 

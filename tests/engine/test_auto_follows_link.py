@@ -159,12 +159,6 @@ def test_an_optimizer_that_no_longer_steps_leaves_the_decision_to_the_next():
     assert second.train(3 * TRIAL).choice[1] == "int4"
 
 
-def test_the_steps_of_a_delayed_all_reduce_are_still_timed():
-    job = TunedJob(1.5, method="split_allreduce", overlaps=False, cluster=2).train(TRIAL + 4)
-    assert job.choice[0] == "delayed"
-    assert job.engines[0].tuner.timer.samples[-1].number == TRIAL + 3
-
-
 def test_it_says_once_where_only_the_sparse_recipe_would_do():
     job = TunedJob(2.0, cluster=2, compute=0.05).train(2 * TRIAL)
     assert job.choice[1] == "int4"
@@ -190,13 +184,10 @@ def test_with_staleness_it_chooses_the_bits():
     assert job.train(2 * TRIAL + 2).choice == ("delayed", "int8")
 
 
-@pytest.mark.parametrize("method", ["rounded_allreduce", "split_allreduce"])
-def test_a_slow_all_reduce_is_delayed_and_stays_so(method):
-    job = TunedJob(1.5, method=method, overlaps=False, cluster=2).train(TRIAL + 1)
-    named = "method='split_allreduce', bits=4, " * (method != "split_allreduce")
-    assert f"pass {named}timing='delayed' in place" in job.said[0]
-    job.set_transfer(0.001)
-    assert job.train(3 * TRIAL).choice == ("delayed", None)
+def test_a_slow_all_reduce_keeps_its_bits_and_is_not_delayed():
+    job = TunedJob(1.5, method="rounded_allreduce", overlaps=False, cluster=2).train(3 * TRIAL)
+    assert job.choice == DEFAULT
+    assert job.engines[0].method == method_of("rounded_allreduce")
 
 
 def test_a_method_that_mixes_rarely_is_judged_by_the_rounds_that_do():

@@ -19,14 +19,7 @@ GOLDEN = json.loads((Path(__file__).parents[1] / "golden" / "training.json").rea
 def test_results_are_those_of_the_release(name):
     assert {str(case) for case in cases(name)} == {c for c in GOLDEN if c.split()[0] == name}
     for case in cases(name):
-        found, known = result(case), GOLDEN[str(case)]
-        if case.uses_blas:
-            # Another last bit may round a rare value to the next level of its codec.
-            close = [abs(a - b) < 1e-4 for a, b in zip(found, known, strict=True)]
-            assert found[0] == known[0], "bytes"
-            assert sum(close) >= len(close) - 2, str(case)
-        else:
-            assert found == known, str(case)
+        assert result(case) == GOLDEN[str(case)], str(case)
 
 
 def test_every_method_has_digests():

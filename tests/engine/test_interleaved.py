@@ -81,13 +81,3 @@ def test_both_simulators_agree(name):
     reduced(sim)
     fast.train(lambda _: gradients(), lambda _: None)
     assert fast.values(GRADIENTS).tobytes() == sim.nodes(GRADIENTS).tobytes()
-
-
-@pytest.mark.extended
-def test_the_delayed_mean_is_interleaved_in_both_simulators():
-    sim = simulation("split_allreduce", "delayed", warm_up=1, directions=2)
-    fast = VectorSimulation(CLUSTER, sim.engines[0].method, LAYOUT, timing="delayed")
-    for _ in range(2):
-        reduced(sim)
-        fast.train(lambda _: gradients(), lambda _: None)
-    assert fast.values(GRADIENTS).tobytes() == sim.nodes(GRADIENTS).tobytes()

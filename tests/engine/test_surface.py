@@ -37,7 +37,7 @@ SURFACE = {
     *("cluster", "rank", "node_ranks", "siblings", "device", "wire_dtype"),
     # How far it is.
     *("state", "plan", "number", "pending", "reductions", "overdue", "in_step", "in_flight"),
-    *("alone", "defers", "weights_pending", "warming_up", "edits", "edited", "unsent_bytes"),
+    *("alone", "defers", "weights_pending", "edits", "edited", "unsent_bytes"),
     *("tuner", "has_equal_replicas", "needs_merge", "replicas", "finite_vote"),
 }
 
@@ -60,7 +60,6 @@ PARTS = {
         "arithmetic.coders",
         "flights.gather",
         "vote",
-        "weights.vectors",
     ),
     *("weights.deferred", "weights.weight_changes", "weights.merge"),
 }

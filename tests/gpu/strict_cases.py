@@ -19,12 +19,11 @@ CPU = torch.device("cpu")
 HOOKS = {"timing": "awc", "progress": "hooks"}
 OVERLAPS = ({"timing": "atc"}, {"timing": "awc"}, HOOKS)
 EVENTS = ("skipped", "failed", "closure", "accumulated", "restored", "merged", "averaged", "joined")
-METHODS = ("allreduce", "rotated_allreduce", "split_allreduce", "sgp", "ceca", "decentlam")
+METHODS = ("allreduce", "rotated_allreduce", "sgp", "ceca", "decentlam")
 CASES = [
     *((event, overlap) for overlap in OVERLAPS for event in ("", *EVENTS)),
     *(("", {"method": method}) for method in METHODS),
     *(("", {**HOOKS, "wire_dtype": wire}) for wire in ("bfloat16", "float16", "int8")),
-    ("", {**HOOKS, "method": "split_allreduce"}),
     ("split", HOOKS),
     ("skipped", {**HOOKS, "method": "gossip"}),
 ]

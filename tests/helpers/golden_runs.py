@@ -34,9 +34,8 @@ OPTIONS = {
     "gossip_aga": {"initial": 2, "warm_up": 2},
     "post_local_sgd": {"period": 2, "switch": 2},
     "schedule": {"phases": {0: "allreduce", 2: "crossover"}},
-    "split_allreduce": {"warm_up": 2, "directions": 2},
 }
-"""So that outer rounds, later phases and the delayed all-reduce happen within ``STEPS``."""
+"""So that outer rounds and later phases happen within ``STEPS``."""
 
 
 class Case(NamedTuple):
@@ -48,11 +47,6 @@ class Case(NamedTuple):
 
     def __str__(self):
         return " ".join(map(str, self))
-
-    @property
-    def uses_blas(self):
-        """The low-rank part is made of matrix products, whose sums each BLAS orders in its way."""
-        return (self.method, self.timing) == ("split_allreduce", "awc")
 
 
 def cases(name: str) -> Iterator[Case]:
@@ -119,13 +113,11 @@ def trained(case: Case) -> Simulation:
     return simulation
 
 
-def result(case: Case) -> str | list[float]:
-    """A digest of all ranks' values and the bytes that they sent; with BLAS, numbers instead."""
+def result(case: Case) -> str:
+    """A digest of all ranks' values and the bytes that they sent."""
     simulation = trained(case)
     contexts = [getattr(engine, "ctx", None) or engine.seat for engine in simulation.engines]
     sent = [ctx.record.bytes_sent for ctx in contexts]
-    if case.uses_blas:
-        return [sum(sent), *(round(float(x), 5) for x in simulation.values(0)[:768:32])]
     digest = hashlib.sha256(repr(sent).encode())
     for rank in range(len(sent)):
         for slot in ("weights", *SLOTS):

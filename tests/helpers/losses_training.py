@@ -80,8 +80,7 @@ class Training(Job):
     def __init__(self, seed: int, cluster: Cluster, name: str, timing: str) -> None:
         super().__init__(seed, cluster)
         self.row, self.timing = ROWS[name], timing
-        stale = timing == "awc" and not self.row.method.reduces_late(timing)
-        self.staleness = seed % 3 if stale else 0
+        self.staleness = seed % 3 if timing == "awc" else 0
         self.task = Quadratic.draw(len(cluster.nodes), 1.0)
         self.records: dict[tuple[int, str, int], Any] = {}
         self.memories = {

@@ -44,7 +44,6 @@ from gossip_hvd.methods import (
     Schedule,
     Silent,
     SlowMo,
-    SplitAllReduce,
 )
 from gossip_hvd.methods.plan import GRADIENTS, MOMENTUM, VARIANCE, WEIGHTS
 from gossip_hvd.simulate import Simulation, VectorSimulation
@@ -194,8 +193,6 @@ ROWS: dict[str, Row] = {
     "allreduce": Row(METHODS["allreduce"](), dense(R.AllReduce)),
     "rounded_allreduce": Row(RoundedAllReduce(), rounded_mean),
     "rotated_allreduce": Row(RotatedAllReduce(bits=4), rotated_mean),
-    # These tensors are all timely; ``test_split.py`` has matrices.
-    "split_allreduce": Row(SplitAllReduce(bits=7), rounded_mean),
     "gossip": Row(Gossip(), dense(R.Gossip, OnePeerExponential())),
     "gossip ring": Row(Gossip("ring"), dense(R.Gossip, Ring())),
     "gossip base graph": Row(Gossip(BaseGraph(2)), dense(R.Gossip, BaseGraph(2))),

@@ -17,7 +17,7 @@ from rows import OPTIMIZERS, ROWS, SEED, SIZES, SLOTS, Row, cluster_of, losses_a
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.engine.weights.edits import Edits
-from gossip_hvd.methods import METHODS, SGP, DiLoCo, Pull, Schedule, SplitAllReduce
+from gossip_hvd.methods import METHODS, SGP, DiLoCo, Pull, Schedule
 from gossip_hvd.methods.plan import WEIGHTS
 from gossip_hvd.simulate import Simulation, VectorSimulation
 
@@ -27,15 +27,13 @@ FIELDS = [Field(f"p{i}", "float64", math.prod(s), 8, f"{i}", s) for i, s in enum
 LAYOUT, SIZE = Layout.blocks(FIELDS), sum(map(math.prod, SHAPES))
 
 EVERY = {name: ROWS[name] for name in METHODS} | {
-    "split_allreduce": Row(SplitAllReduce(bits=8, directions=4, warm_up=1), ROWS["none"].dense),
     "slowmo over sgp": ROWS["slowmo over sgp"],
     "pull over noloco": Row(Pull(ROWS["noloco"].method), ROWS["none"].dense),
     "diloco later": Row(Schedule({0: "allreduce", 1: DiLoCo(period=2)}), ROWS["none"].dense),
 }
 CASES = [(name, timing) for name, row in EVERY.items() for timing in row.method.timings]
-SPLIT = "split_allreduce", "awc"
 ANCHORED = [case for case in CASES if EVERY[case[0]].method.anchored]
-FEW = [SPLIT, ("diloco", "atc"), ("gossip_diloco", "awc")]
+FEW = [("diloco", "atc"), ("gossip_diloco", "awc")]
 
 
 def draw(seed: int, *shape: int) -> Any:
@@ -134,9 +132,7 @@ def test_a_broadcast_after_the_first_step_leaves_nothing_of_the_first_weights(
 @pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.parametrize(
     ("name", "timing", "how"),
-    sorted(
-        {*in_turns(CASES, ["average", "broadcast"]), (*SPLIT, "average"), (*SPLIT, "broadcast")}
-    ),
+    sorted(in_turns(CASES, ["average", "broadcast"])),
 )
 def test_pruned_weights_stay_zero(name: str, timing: str, how: str) -> None:
     both = Both(name, timing)

@@ -40,11 +40,7 @@ GOSSIP = {"method": "crossover"}
 RUNS: list[dict[str, Any]] = [
     *({"method": name} for name in METHODS if name not in ("schedule",)),
     *({"recipe": name} for name in ("accurate", "decentralized", "sparse")),
-    *(
-        {"method": m, "timing": t}
-        for m in ("crossover", "split_allreduce")
-        for t in ("blocking", "delayed")
-    ),
+    *({"method": "crossover", "timing": timing} for timing in ("blocking", "delayed")),
     {"wire_dtype": "int8"},
 ]
 

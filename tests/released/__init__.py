@@ -3,6 +3,7 @@
     NAME.tar.xz          checkpoints and the weights a step later, records, an observed run, `bench`
     NAME.auto.tar.xz     checkpoints of method="auto"; 8c80d1a was the first release to have it
     NAME.resumed.tar.xz  checkpoints of jobs that older releases had begun; from 3b2bb46 on
+    5bcd245.split.tar.xz checkpoints and gossip states of `split_allreduce`, by its last release
 
 To add a release, add its name to ``RELEASES``, build the C loops in its checkout by
 ``python setup.py build_ext --inplace``, and run in ``tests``:

@@ -25,7 +25,7 @@ from gossip_hvd.auto.steps_needed import (
 )
 from gossip_hvd.compression.codec import CODECS
 from gossip_hvd.methods.drift_correction import DriftCorrection
-from gossip_hvd.methods.plan import BACKWARD, HALF
+from gossip_hvd.methods.plan import HALF
 from gossip_hvd.methods.rounded_allreduce import RoundedAllReduce
 
 FORWARD = 1 / 3
@@ -33,9 +33,6 @@ FORWARD = 1 / 3
 
 LAYERS = 16
 """In how many equal parts backward is assumed to yield the gradients."""
-
-SPLITTING, TIMELY = 5e7, 0.15
-"""Values a second that a core splits for a delayed all-reduce; the part of it that blocks."""
 
 
 def after_first_gradient(compute: float) -> float:
@@ -70,8 +67,6 @@ class StepModel(NamedTuple):
         latency: of one way to the farthest peer, if that counts.
         hidden: from the first gradient to the round; 0 if nothing can be sent then.
         part: of the rounds that mix, 0 to 1.
-        split: for a named all-reduce, its bits when it is delayed over its bits otherwise; else 0.
-        values: how many a rank of an all-reduce would have to split.
         late: what late peers cost; None if nothing.
         is_tiny: whether a round is a few packets, which fewer bits would not shorten.
         nodes: how many train together.
@@ -90,8 +85,6 @@ class StepModel(NamedTuple):
     latency: float = 0.0
     hidden: float = 0.0
     part: float = 1.0
-    split: float = 0.0
-    values: float = 0.0
     late: Lateness | None = None
     is_tiny: bool = False
     nodes: int = 2
@@ -111,35 +104,22 @@ class StepModel(NamedTuple):
         """Return the multiple of Horovod's steps that these options need for its loss."""
         if config.method:
             return 1.0 if config.is_host else ALL_REDUCES[config.method].more_steps
-        # The optimizers of an all-reduce all get the same gradient, whatever their kind.
-        optimizer = OptimizerKind.SGD if self.split else self.optimizer
         steps = worst_gossip_steps if self.chooses_method else gossip_steps
         rules, delayed = self.drift_correction, config.is_delayed
         needed = steps(
             self.nodes,
-            optimizer,
+            self.optimizer,
             delayed=delayed,
             one_peer=config.has_one_peer,
             drift_correction=bool(rules.momentum) if delayed else rules.shares_second_moment,
         )
         if self.chooses_method and self.late is None:
-            return min(needed, long_run_steps(self.nodes, optimizer))
+            return min(needed, long_run_steps(self.nodes, self.optimizer))
         return needed
 
     def allows(self, config: ExchangeConfig) -> bool:
-        """Whether these options are a candidate: one peer is only if nodes are late.
-
-        A delayed all-reduce is only if it is faster than one with as few bits and no delay.
-        """
-        if self.cannot_return_from(config):
-            same_bits = self._replace(transfer=self.split * self.transfer)
-            if self.step(config) >= same_bits.step(config._replace(timing=BACKWARD)):
-                return False
+        """Whether these options are a candidate: one peer is only if nodes are late."""
         return self.late is not None or not config.has_one_peer
-
-    def cannot_return_from(self, config: ExchangeConfig) -> bool:
-        """Whether this is a delayed all-reduce, which would lose its late gradients by a return."""
-        return bool(self.split) and config.is_delayed
 
     def bits_with(self, config: ExchangeConfig) -> float:
         """Return the bits that a node sends for each weight in a round with these options."""
@@ -174,9 +154,6 @@ class StepModel(NamedTuple):
         transfer, latency = self.transfer_with(config), self._latency(config)
         if not config.is_delayed:
             return self.compute + self.part * exposed(transfer, latency, self._hidden(config))
-        if self.split:
-            transfer, splitting = self.split * transfer, self.values / SPLITTING
-            return splitting + max(self.compute, transfer + latency) + TIMELY * transfer + latency
         step = max(self.compute, pipelined(self.compute, transfer, latency))
         return self.compute + self.part * (step - self.compute)
 

@@ -32,7 +32,6 @@ class RoundSpec:
             peers need theirs, but nothing is mixed.
         keeps_own_values: whether the ranks of the node may have different weights, as before a
             broadcast of what one has loaded. Then none takes the others' shards.
-        may_be_discarded: whether it is a round of the method, on whose gradients ranks may vote.
         rules: what follows from its timing.
         predicted: whether it sends predictions of the values that it is applied to.
         late: whether it sends a snapshot, and is applied in difference form after a local step.
@@ -54,7 +53,6 @@ class RoundSpec:
     note: Array
     ignored: bool = False
     keeps_own_values: bool = False
-    may_be_discarded: bool = False
 
     def __post_init__(self) -> None:
         self.rules = rules_for(self.timing, self.plan)

@@ -10,17 +10,20 @@ get the bits that its own release would have got.
 | messages in 8 bits or less, in an older format | their values, which are sent in full |
 | the momentum of ``quasi_global`` in the method's arrays | the optimizer's own momentum |
 | version 1 of the sparse recipe | version 2, with the same unsent progress and no lead |
+| ``split_allreduce`` | the quantized all-reduce, without the late part of the last gradient |
 | other segments or addresses of the same parameters | today's layout; see below |
 
 A delayed round sends what the weights are at the end of a step, and a state is saved between two
 steps. So a round that is sent again from the loaded weights is the one that was in flight.
 
-One thing is not kept: if the order of the parameters has changed, or the optimizer's copies have
-been added, the method's own arrays start again, with a warning. No rank has their values whole.
+Beside that late part, one thing is not kept: if the order of the parameters has changed, or the
+optimizer's copies have been added, the method's own arrays start again, with a warning. No rank has
+their values whole.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
@@ -37,6 +40,8 @@ from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.delegating import Delegating
 from gossip_hvd.methods.drift_correction import AHEAD
 from gossip_hvd.methods.quasi_global import START, TRACKED, QuasiGlobal
+from gossip_hvd.methods.registry import SPLIT
+from gossip_hvd.methods.rounded_allreduce import RoundedAllReduce
 from gossip_hvd.methods.sparse import LEAD, Sparse
 
 Plain = dict[str, Any]
@@ -45,6 +50,11 @@ NO_BYTES = np.empty(0, np.uint8)
 
 SHORT_SAMPLE = SAMPLE.itemsize - 12
 """The bytes of a sample of ``lr_correction`` in release 0.9.0, without the last three fields."""
+
+QUANTIZED = re.compile(
+    r"(split|rounded|quantized)_allreduce|(Split|Rounded)AllReduce\([^()]*\)|['\"\\]"
+)
+"""In the text of a phase or a base: each way to write the quantized all-reduce, and quotes."""
 
 
 def migrated(
@@ -69,11 +79,30 @@ def migrated(
         _convert_exchange(plain)
         _convert_lr_correction(plain)
         _convert_sparse(plain, engine)
+    _convert_split(plain, engine.method)
     for layout in earlier_layouts:
         if take(plain, "layout", str) == fingerprint(layout) != fingerprint(engine.layout):
             _convert_layout(plain, layout, engine)
     has_momentum = holds_momentum(saved) and take(saved, "begun", bool)
     return plain, _take_momentum(plain, engine.method) if has_momentum else {}
+
+
+def migrated_arguments(saved: Mapping[str, Any]) -> Plain:
+    """Return the arguments in a Keras model's file, without those of ``split_allreduce``."""
+    plain = {name: _renamed(value) for name, value in saved.items()}
+    method, is_delayed = saved.get("method"), saved.get("timing") in ("delayed", "awc")
+    if method == SPLIT or (is_delayed and saved.get("recipe") == "accurate"):
+        plain.setdefault("bits", 4)
+    elif not isinstance(method, RoundedAllReduce):
+        return plain
+    gone = ("directions", "warm_up", "timing" if is_delayed else "")
+    return {name: value for name, value in plain.items() if name not in gone}
+
+
+def _renamed(argument: Any) -> Any:
+    if isinstance(argument, dict):  # the phases of a schedule
+        return {key: _renamed(one) for key, one in argument.items()}
+    return RoundedAllReduce.name if argument == SPLIT else argument
 
 
 def holds_momentum(saved: Mapping[str, Any]) -> bool:
@@ -148,6 +177,20 @@ def _convert_sparse(plain: Plain, engine: Engine) -> None:
     plain["state"] = {"share": 1.0, "mean_share": 1.0} | state
 
 
+def _convert_split(plain: Plain, method: Method) -> None:
+    """The job's own bits hold: ``timing="auto"`` has saved 4 where the program gives none."""
+    options, ours = take(plain, "options", dict), method.options()
+    if take(plain, "method", str) == SPLIT:
+        plain["method"] = name = RoundedAllReduce.name
+        plain["options"] = ours if method.name == name else {"bits": options.get("bits")}
+        plain.pop("chosen", None)  # The entries "split" and "edits" have no reader.
+    for key in options.keys() & ours.keys():  # It may be a phase or a base.
+        then, now = repr(options[key]), repr(ours[key])
+        was_split = SPLIT in then or "SplitAllReduce" in then
+        if was_split and QUANTIZED.sub("", then) == QUANTIZED.sub("", now):
+            options[key] = ours[key]
+
+
 def _take_momentum(plain: Plain, method: Method) -> dict[str, Bytes]:
     """Return the optimizer's buffers, if ``quasi_global`` has made the last step."""
     number = take(plain, "round", int) - 1
@@ -192,7 +235,7 @@ def _move_to_new_addresses(plain: Plain, old: Layout, engine: Engine) -> None:
     if isinstance(rates := plain.get("rates"), list) and rates:
         by_name = dict(zip((field.name for field in old.fields), rates, strict=False))
         plain["rates"] = [by_name.get(field.name, rates[0]) for field in new.fields]
-    for name in ("edits", "split", "rms"):  # They are measured again.
+    for name in ("edits", "rms"):  # They are measured again.
         plain.pop(name, None)
     if isinstance(plain.get("in_flight"), dict):
         plain["in_flight"].pop(AHEAD, None)

@@ -70,7 +70,6 @@ class Saved:
             next step takes them over.
         chosen: what ``"auto"`` had chosen; None if nothing.
         tuning: what ``Tuner.stored`` returned.
-        split: what ``Reducer.saved`` returned, as far as it is of use here.
         edits: what ``Edits.saved`` returned; empty if that is not known.
         lr_correction: its factor and measurement; None unless both jobs have that option.
         rms: the running RMS of a normalized all-reduce; None if there was none.
@@ -90,7 +89,6 @@ class Saved:
     deferred: dict[str, tuple[Bytes, Bytes]]
     chosen: Any
     tuning: list[Any]
-    split: dict[str, Bytes]
     edits: dict[str, Bytes]
     lr_correction: SavedFactor | None
     rms: SavedRms | None
@@ -117,7 +115,6 @@ def plain_state(engine: Engine) -> dict[str, Any]:
         **({"stripes": len(ctx.shard)} if len(ctx.shard) > 1 else {}),
         **({"chosen": chosen.stored()} if (chosen := engine.tuner.chosen) else {}),
         **({"auto": tuning} if (tuning := engine.tuner.stored()) else {}),
-        **({"split": engine.rounds.vectors.saved()} if engine.rounds.vectors else {}),
         **({"edits": engine.edits.saved()} if engine.edits else {}),
         **({"lr_correction": engine.lr_correction.saved().plain()} if engine.lr_correction else {}),
         **({"rms": rms._asdict()} if (rms := ctx.rms.saved()) else {}),
@@ -178,7 +175,6 @@ def set_state(engine: Engine, saved: Saved) -> None:
             np.copyto(deferred.now[slot], now)
     if saved.snapshot is not None:
         engine.rounds.resend_snapshot(saved.snapshot, saved.ahead)
-    engine.rounds.restore_vectors(saved.split)
     engine.ctx.rms.restore(saved.rms)
     if engine.lr_correction:
         engine.lr_correction.restore(saved.lr_correction)
@@ -267,7 +263,6 @@ def checked(plain: Any, engine: Engine, earlier_layouts: Sequence[Layout] = ()) 
         _deferred(plain, engine),
         engine.tuner.chosen,
         engine.tuner.stored(),
-        _split(plain, engine, own=own),
         _edits(plain if own else {}, engine),
         SavedFactor.read(take(plain, "lr_correction", Mapping), is_own=own)
         if engine.lr_correction and "lr_correction" in plain
@@ -348,18 +343,6 @@ def _arrays(plain: Mapping[str, Any], key: str, mine: Mapping[str, Bytes]) -> di
     return {n: as_bytes(theirs[n], mine[n].nbytes, f"{key}[{n!r}]") for n in mine}
 
 
-def _split(plain: Mapping[str, Any], engine: Engine, *, own: bool) -> dict[str, Bytes]:
-    """The entry ``split``, if both jobs have delayed timing and one memory format."""
-    if "split" not in plain or not engine.rounds.vectors:
-        return {}
-    theirs, mine = take(plain, "split", Mapping), engine.rounds.vectors.saved()
-    if not np.array_equal(take(theirs, "axes", np.ndarray), mine["axes"]):
-        return {}
-    names = ["axes", "common", "sent", "stepped"] if own else ["common"]
-    sizes = {n: mine[n].nbytes for n in names} | ({"replaced": 1} if "replaced" in theirs else {})
-    return {n: as_bytes(theirs.get(n), size, f"split[{n!r}]") for n, size in sizes.items()}
-
-
 def _rms(plain: Mapping[str, Any], size: int) -> SavedRms | None:
     """The entry ``rms``, of a model with so many values; only a normalized all-reduce saves it."""
     if "rms" not in plain:
@@ -377,8 +360,6 @@ def _rms(plain: Mapping[str, Any], size: int) -> SavedRms | None:
 def _edits(plain: Mapping[str, Any], engine: Engine) -> dict[str, Bytes]:
     """The entry ``edits``, if both jobs look for edited weights."""
     if "edits" not in plain or engine.edits is None:
-        return {}
-    if engine.rounds.vectors and not _split(plain, engine, own=True):
         return {}
     theirs, sizes = take(plain, "edits", Mapping), engine.edits.sizes
     return {n: as_bytes(theirs[n], sizes[n], f"edits[{n!r}]") for n in sizes if n in theirs}

@@ -106,9 +106,9 @@ class Edits:
         self.sizes = {"numbers": self._numbers.nbytes, "seen": sample, "averaged": sample}
 
     @classmethod
-    def of(cls, method: Method, layout: Layout, nodes: int = 1, *, reducer: bool) -> Edits | None:
-        """For a method that runs with or without a ``Reducer``; None if no edit concerns it."""
-        masks = reducer or bool(method.needs.shared)
+    def of(cls, method: Method, layout: Layout, nodes: int = 1) -> Edits | None:
+        """Those of a method; None if no edit concerns it."""
+        masks = bool(method.needs.shared)
         return cls(layout, nodes, masks=masks) if method.anchored or masks else None
 
     def found(self, now: Array, *, surely: bool = True) -> Array:

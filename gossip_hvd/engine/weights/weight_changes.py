@@ -32,6 +32,7 @@ class WeightChanges:
 
     Attributes:
         lead: of the weights over the replica; it does nothing for a method without one.
+        edits: follows a sample of the weights; None if the method keeps only differences of nodes.
     """
 
     def __init__(self, rounds: RoundRunner, checks: LoopChecks, *, tuned: bool = False) -> None:
@@ -41,8 +42,8 @@ class WeightChanges:
     def reset(self) -> None:
         """Forget all weights that have been seen."""
         rounds = self._rounds
-        self._values, self._vectors = rounds.ctx.values, rounds.vectors
-        self._edits = Edits.of(rounds.method, rounds.ctx.layout, reducer=rounds.vectors is not None)
+        self._values = rounds.ctx.values
+        self.edits = Edits.of(rounds.method, rounds.ctx.layout)
         self._overwritten: list[tuple[Chunk, Array]] = []
         self._shares_broadcast = False
         self.lead = Lead(self._values, rounds.method.needs.lead)
@@ -70,13 +71,6 @@ class WeightChanges:
         if rounds.alone or not rounds.scheduler.begun:
             return None
         return rounds.method.step_factors(rounds.state, max(0, rounds.scheduler.reductions - 1))
-
-    @property
-    def edits(self) -> Edits | None:
-        """Follows a sample of the weights; None if the method keeps only differences of nodes."""
-        if self._vectors is not self._rounds.vectors:  # The tuner has chosen another method.
-            self.reset()
-        return self._edits
 
     @property
     def edited(self) -> bool:
@@ -201,7 +195,7 @@ class WeightChanges:
         ):
             if not self._places:  # A memory keeps its indices for the list that it was given last.
                 sizes = [field.size for field in ctx.layout.fields]
-                self._places = self._edits.places if self._edits else [*map(places_in, sizes)]
+                self._places = self.edits.places if self.edits else [*map(places_in, sizes)]
             found = sample_of(ctx.values.memory, ctx.layout, self._places)
         eager = self._tuned or how["quantized"]
         self._loads = None if found is None else self._loads or LoadDetector(eager=eager)

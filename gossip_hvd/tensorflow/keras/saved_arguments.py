@@ -24,6 +24,7 @@ import numpy as np
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.options import choose
+from gossip_hvd.engine.saving.migration import migrated_arguments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.registry import method_in
 from gossip_hvd.tensorflow.keras.backend import framework
@@ -160,7 +161,7 @@ def entry_of(model: Any, filepath: Any) -> str | None:
 def with_saved_arguments(given: Mapping[str, Any], entry: str, filepath: Any) -> dict[str, Any]:
     """Return the given arguments, and those of a file's entry that do not conflict with them."""
     saved, unreadable = _decoded(entry)
-    saved = {name: value for name, value in saved.items() if name not in given}
+    saved = {name: value for name, value in migrated_arguments(saved).items() if name not in given}
     kept = _compatible(saved, given)
     if lacking := [name for name in unreadable if name not in given]:
         messages.warn(

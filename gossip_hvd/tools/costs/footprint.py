@@ -59,8 +59,6 @@ def memory(
     ]
     copied = staged * (job.ranks if max(job.sites, default=1) > 1 else int(bool(card)))
     arrays = (len(method.arrays) + copied) / job.ranks + len(method.replicas)
-    if late and method.reduces_late("awc"):  # two vectors of float32, and one of flags
-        arrays += 9 / job.itemsize
     blocks = max(received, default=0.0), max(copies, default=0.0)
     if staged and not copied:
         blocks = sum(received[:2]), sum(copies[:2])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from operator import attrgetter
 
@@ -53,13 +53,6 @@ class Load:
     def sparse(self) -> bool:
         """Whether it belongs to a sparse sum."""
         return isinstance(self.codec, Codec) and self.codec.sparse
-
-    def times(self, part: float) -> Load:
-        """The same stage for a part of the values."""
-        sent, received, touched = (
-            round(part * n) for n in (self.sent, self.received, self.touched)
-        )
-        return replace(self, sent=sent, received=received, touched=touched)
 
     def on_wire(self, nbytes: float, job: Job, wire_dtype: str | None) -> float:
         """The bytes that ``nbytes`` of this stage take on the wire."""

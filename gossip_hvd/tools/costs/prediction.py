@@ -11,7 +11,7 @@ from functools import cached_property, lru_cache
 import numpy as np
 
 from gossip_hvd.auto.step_times.pace import Beat, Seconds, pace, sources_of
-from gossip_hvd.auto.step_times.step_time import SPLITTING, after_first_gradient, exposed, pipelined
+from gossip_hvd.auto.step_times.step_time import after_first_gradient, exposed, pipelined
 from gossip_hvd.engine.arithmetic.chunks import largest_chunk
 from gossip_hvd.engine.flights.backward import why_it_blocks
 from gossip_hvd.errors import unknown
@@ -121,7 +121,7 @@ class Study:
                 job,
                 speeds,
                 wire_dtype,
-                hidden=late and self._overlaps(plan),
+                hidden=late and self.method.overlaps(plan),
                 early=early and self._starts_early(plan),
                 lead=bool(self.method.needs.lead),
             )
@@ -133,8 +133,7 @@ class Study:
                 for beat, loads in zip(beats, rounds, strict=True)
             ]
         # ``pace`` does not count the first half.
-        splitting = self._seconds_to_split if late else 0.0
-        seconds = pace(beats * 2, job.compute) + splitting
+        seconds = pace(beats * 2, job.compute)
         stages = [load for loads in rounds for load in loads]
         return Prediction(
             self.method.name,
@@ -144,7 +143,7 @@ class Study:
             sum(load.messages for load in stages) / len(beats),
             seconds,
             max(0.0, round(seconds - job.compute, 12)),  # no rounding errors
-            self._delayed(beats) + splitting if all(job.late) else seconds,
+            self._delayed(beats) if all(job.late) else seconds,
             memory(self.method, stages, job, late=late, early=early, wire_dtype=wire_dtype),
             self._agreement,
         )
@@ -153,7 +152,7 @@ class Study:
     def timings(self) -> tuple[str, ...]:
         """The timings between which there is a choice: one if no round may run during a step."""
         allowed = self.method.timings
-        overlaps = any(self._overlaps(plan) for plan in self._plans if plan.stages)
+        overlaps = any(self.method.overlaps(plan) for plan in self._plans if plan.stages)
         return allowed if overlaps else allowed[:1]
 
     @property
@@ -161,19 +160,9 @@ class Study:
         """``timings``, and before them ``"backward"`` if the method can overlap with it."""
         return self.timings if why_it_blocks(self.method) else (BACKWARD, *self.timings)
 
-    @property
-    def _seconds_to_split(self) -> float:
-        """The host's arithmetic in each step of a delayed all-reduce; 0 for other methods."""
-        is_split = self.method.reduces_late("awc") and self.job.nodes > 1
-        return is_split * self.job.layout.nbytes / self.job.itemsize / SPLITTING
-
     def _starts_early(self, plan: Round) -> bool:
         """During backward; an exact mean of weights needs the stepped ones."""
         return self.method.needs.replicated or self.method.overlaps(plan)
-
-    def _overlaps(self, plan: Round) -> bool:
-        """Under AWC; the timely part of a split mean is left out, since a job has no shapes."""
-        return self.method.overlaps(plan) or self.method.reduces_late("awc")
 
     @cached_property
     def _agreement(self) -> Agreement:

@@ -71,7 +71,6 @@ class Clock:
         links: Links | None,
         *,
         late: bool,
-        part: float = 1.0,
         early: Array | bool = False,
     ) -> None:
         """All nodes have posted a round.
@@ -80,10 +79,9 @@ class Clock:
             plan: of the node that sends most; the exchange takes as long as there.
             links: who receives from whom; None if all wait for all.
             late: whether the round runs during the next step.
-            part: of the model's values that it moves.
             early: whether it has started during backward, on all nodes or on each.
         """
-        loads = [load_of(stage, self._job).times(part) for stage in plan.stages]
+        loads = [load_of(stage, self._job) for stage in plan.stages]
         beat = beat_of(
             loads, self._job, self._speeds, self._wire_dtype, hidden=late, lead=self._lead
         )

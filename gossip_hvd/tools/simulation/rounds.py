@@ -43,7 +43,6 @@ from gossip_hvd.methods.plan import (
 )
 from gossip_hvd.tools.simulation.clock import Clock
 from gossip_hvd.tools.simulation.exchange import Turn
-from gossip_hvd.tools.simulation.flat_means import FlatMeans
 from gossip_hvd.tools.simulation.flight import VectorFlight
 from gossip_hvd.tools.simulation.mean import Mean, PartGrids, is_mean
 from gossip_hvd.tools.simulation.prediction import Predictor
@@ -123,11 +122,7 @@ class VectorRounds:
         self._second_moment_rounding = Rounding(SECOND_MOMENT_DTYPE, layout, chunks, nodes, seed)
         self.shares = cluster.shares
         self._together, self._ranks = Together(method), np.array(cluster.node_sizes)
-        late = method.reduces_late(timing)
-        reducer = method.reducer(layout, nodes, staleness, held=nodes) if late else None
-        self._means = FlatMeans(cluster, reducer, clock) if reducer else None
-        edits = Edits.of(method, layout, nodes, reducer=reducer is not None)
-        self._edits = edits if nodes > 1 else None
+        self._edits = Edits.of(method, layout, nodes) if nodes > 1 else None
         how = {"delayed": self.scheduler.delayed, "quantized": bool(narrow_slots(wire_dtype))}
         watches = nodes > 1 and depends_on_earlier_weights(method, **how)
         self._loads = [LoadDetector(eager=how["quantized"]) for _ in range(nodes if watches else 0)]
@@ -144,8 +139,6 @@ class VectorRounds:
 
     def follow(self, event: Event) -> None:
         """Carry out what follows from an event; see ``Scheduler.actions``."""
-        if self._means and event == "after_step" and self.scheduler.current_step is not None:
-            self._means.reducer.stepped()
         actions = list(self.scheduler.actions(event))
         if event == "reduced":
             self._notice_edit()
@@ -278,8 +271,6 @@ class VectorRounds:
             self._loaded_in_backward |= nodes
         else:
             self._forget_distances(nodes)
-        if self._means:
-            self._means.reducer.replaced()
         if self.scheduler.pending:
             self._begin(self.scheduler.next_round, nodes)
 
@@ -369,9 +360,7 @@ class VectorRounds:
         late = self.scheduler.is_delayed(first)
         if not late:
             self._bring_in(self._flying)
-        if self._means:
-            self.sent += sum(m.sent for m in self._means.run(self._new_turn(method, contexts)))
-        elif first.sparse:
+        if first.sparse:
             grid = self._turns(first.stages[0].turns)
             summed = SparseSum(self._new_turn(method, contexts), first, grid)
             self._sent(summed, late=late)

@@ -24,7 +24,7 @@ def resolved(method=None, **options):
         (None, {"timing": "blocking"}, ("crossover", "atc", "auto")),
         (None, {"timing": "delayed", "staleness": 1}, ("crossover", "awc", "auto")),
         (None, {"wire_dtype": "bfloat16"}, ("crossover", "auto", "bfloat16")),
-        ("rounded_allreduce", {}, ("rounded_allreduce", "auto", None)),
+        ("rounded_allreduce", {}, ("rounded_allreduce", "backward", None)),
         ("allreduce", {}, ("allreduce", "backward", None)),
     ],
 )

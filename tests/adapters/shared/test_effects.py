@@ -21,7 +21,6 @@ from gossip_hvd.methods import (
     GossipPGA,
     Method,
     Schedule,
-    SplitAllReduce,
 )
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.simulate import Simulation, VectorSimulation
@@ -29,14 +28,12 @@ from gossip_hvd.topology import OnePeerExponential
 from gossip_hvd.topology.nodes import Cluster
 
 NODES, STEPS = 4, 6
-SPLIT = SplitAllReduce(directions=4, warm_up=1)
 OTHERS = ("gossip in turns", "gossipgrad gradients", "slowmo over gossip", "schedule of graphs")
 EVERY: dict[str, Method] = {name: ROWS[name].method for name in (*METHODS, *OTHERS)} | {
-    "split_allreduce": SPLIT,
     "staggered": Gossip(OnePeerExponential(stagger=True)),
     "always averaged": GossipPGA("crossover", 1),
     "momentum of local steps": AveragedMomentum(GossipPGA("none", 2)),
-    "schedule of means": Schedule({0: SPLIT, 3: "allreduce"}),
+    "schedule of means": Schedule({0: "rounded_allreduce", 3: "allreduce"}),
 }
 AWC = {"timing": "awc"}
 OPTIONS = {
@@ -125,10 +122,6 @@ def steps_alone(name: str, **options: Any) -> int:
 
 @pytest.mark.parametrize("name", [name for name in EVERY if "awc" in EVERY[name].timings])
 def test_staleness_lets_a_node_go_on_or_is_named_once(name: str) -> None:
-    if name == "split_allreduce":
-        with pytest.raises(ConfigError, match="staleness"):
-            steps_alone(name, staleness=1, **AWC)
-        return
     if name in ("schedule", "gossip_aga"):  # Their first rounds wait for all nodes.
         acts = outcome(name, staleness=1, **AWC) != outcome(name, **AWC) or name == "gossip_aga"
     else:

@@ -18,7 +18,6 @@ TAPES = [Job(2, adapter="tensorflow")]
 BACKENDS = [*TAPES, Job(2, adapter="keras-torch")]
 SHAPE = (48, 32)
 OUTER = {"method": "diloco", "period": 2}
-SPLIT = {"method": "split_allreduce", "timing": "awc", "warm_up": 1, "directions": 4}
 
 
 def gradient(data: int, step: int) -> Any:
@@ -86,10 +85,10 @@ def test_fp16_halves_the_bytes_of_allreduce_and_other_options_are_named_once(me:
 @pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(BACKENDS)
 def test_a_broadcast_after_each_epoch_keeps_the_methods_state(me: Rank) -> None:
-    for loop, options in [*((loop, OUTER) for loop in loops(me)), (WithOptimizer, SPLIT)]:
-        sent, plain = loop(**options), loop(**options)
+    for loop in loops(me):
+        sent, plain = loop(**OUTER), loop(**OUTER)
         for _ in range(3):
-            np.testing.assert_array_equal(sent.train(0), plain.train(0), f"{loop} {options}")
+            np.testing.assert_array_equal(sent.train(0), plain.train(0), f"{loop}")
             hvd.broadcast_variables([sent.weight], root_rank=1)
 
 

@@ -286,19 +286,18 @@ def test_a_sum_counts_every_rank_once(me: Rank) -> None:
 @pytest.mark.extended
 @pytest.mark.release(except_rows="3x2-auto-keras-torch")
 @on_ranks(ONE_SCOPE)
-def test_the_accurate_recipe_overlaps_and_stays_near_all_reduce(me: Rank) -> None:
-    def run(**options) -> tuple[np.ndarray, np.ndarray, dict]:
+def test_the_accurate_recipe_stays_near_all_reduce(me: Rank) -> None:
+    def run(**options) -> tuple[np.ndarray, np.ndarray]:
         keras.utils.set_random_seed(7)
         hidden = [LAYERS.Dense(48, activation="tanh") for _ in range(2)]
         model = keras.Sequential([LAYERS.Input((FEATURES,)), *hidden, LAYERS.Dense(CLASSES)])
         before = values(model)
         optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(0.05), **options)
         trained(me, optimizer, model, epochs=2)
-        return before, values(model), model.optimizer.gossip.state_dict().get("split")
+        return before, values(model)
 
-    before, exact, _ = run(method="allreduce")
-    _, found, split = run(recipe="accurate", timing="awc", bits=8, warm_up=2)
-    assert split["stepped"].all()
+    before, exact = run(method="allreduce")
+    _, found = run(recipe="accurate", bits=8)
     assert np.linalg.norm(found - exact) < 0.03 * np.linalg.norm(exact - before)
     for theirs in me.gather(found):
         np.testing.assert_array_equal(theirs, found)

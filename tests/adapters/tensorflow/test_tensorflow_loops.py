@@ -99,12 +99,6 @@ def test_the_feature_matrix_says_what_keras_and_a_tape_accept(me: Rank) -> None:
             )
 
 
-@on_ranks(TWO_NODES)
-def test_a_tape_refuses_a_mean_that_is_late(me: Rank) -> None:
-    with pytest.raises(ConfigError, match="which gradients get a step"):
-        hvd.DistributedGradientTape(tf.GradientTape(), recipe="accurate", timing="awc")
-
-
 @pytest.mark.extended
 @on_ranks([*TWO_NODES, *ONE_NODE])
 def test_an_optimizer_in_a_graph_matches_gradients_by_variable(me: Rank) -> None:

@@ -22,7 +22,6 @@ OUTER = {"method": "diloco", "period": 2}
 STATEFUL = [
     OUTER,
     {"method": "gossip_diloco", "period": 2, "timing": "awc"},
-    {"method": "split_allreduce", "timing": "awc", "warm_up": 1, "directions": 4},
 ]
 
 

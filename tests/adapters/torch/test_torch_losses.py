@@ -47,7 +47,6 @@ def test_training_continues_until_one_node_is_left(tmp_path: Path) -> None:
     "options",
     [
         {"recipe": "accurate"},
-        {"recipe": "accurate", "timing": "delayed"},
         {"recipe": "decentralized"},
         {"timing": "auto", "wire_dtype": "auto"},
     ],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from copy import deepcopy
 from pathlib import Path
 from unittest.mock import patch
 
@@ -11,7 +12,7 @@ import pytest
 import torch
 from rank import Rank
 from ranks import Job, on_ranks
-from released import RELEASES, stored_by
+from released import RELEASES, split_sample, stored_by
 from released.auto_sample import SCHEDULES, STEPS
 from released.resumed_sample import BEGUN_BY
 from released.torch_sample import EXTRA, SIZES, Training
@@ -20,6 +21,7 @@ from scripted import config_named, scripted
 
 import gossip_hvd.torch as hvd
 from gossip_hvd import messages
+from gossip_hvd.methods import RoundedAllReduce
 
 ROUNDED_OTHERWISE = {
     (release, wire): tolerance
@@ -202,3 +204,40 @@ def in_one_process(steps: int):
         momentum = 0.9 * momentum + 2 * (weights - 0.7)
         weights = weights - 0.05 * momentum
     return weights
+
+
+FOUR_BITS = {"recipe": "accurate", "bits": 4}
+AFTER_SPLIT = [
+    *((case, FOUR_BITS) for case in ("recipe", "blocking", "auto")),
+    ("named", {"method": "quantized_allreduce", "bits": 8}),
+    ("auto", split_sample.AUTO),
+    ("recipe", {"method": "auto"}),
+    ("phase", {"method": "schedule", "phases": {0: RoundedAllReduce(bits=4), 99: "crossover"}}),
+    ("phase", {"method": "schedule", "phases": {0: "quantized_allreduce", 99: "crossover"}}),
+]
+"""A case of ``split_sample``, and options with which it goes on."""
+
+
+@on_ranks([Job(2)])
+def test_states_of_split_allreduce_go_on_in_the_quantized_all_reduce(me: Rank) -> None:
+    with stored_by("5bcd245.split") as folder:
+        for case, options in AFTER_SPLIT:
+            state = torch.load(folder / case / f"gossip{me.rank}.pt", weights_only=True)
+            assert ("split" in state) == (case in ("recipe", "named", "auto"))
+            run, by_hand = (split_sample.Training(**options) for _ in range(2))
+            found = hvd.restore(folder / case, model=run.model, optimizer=run.optimizer)
+            assert not found.merged
+            saved = load_file(sorted(found.path.glob("node*"))[me.rank])
+            for i, weights in enumerate(run.model):
+                assert torch.equal(weights, saved[f"model//{i}"])
+                momentum = run.optimizer.state[weights]["momentum_buffer"]
+                assert torch.equal(momentum, saved[f"optimizer//state/{i}/momentum_buffer"])
+            by_hand.model.load_state_dict(run.model.state_dict())
+            by_hand.optimizer.load_state_dict(deepcopy(run.optimizer.state_dict()))
+            by_hand.optimizer.gossip.load_state_dict(state)
+            weights = run.step()
+            assert torch.equal(by_hand.step(), weights), (case, options)
+            assert len(set(me.gather(weights.numpy().tobytes()))) == 1
+            for one in (run, by_hand):
+                one.optimizer.gossip.drain()
+                assert one.optimizer.gossip.round == split_sample.STEPS + 1

@@ -183,8 +183,6 @@ def test_shards_are_sent_during_backward(me: Rank):
 @on_ranks(NODES)
 def test_quantized_wires(me: Rank):
     compare(me, partly, recipe="accurate", atol=5e-3)
-    # Each shard of a matrix has its own sketch.
-    compare(me, fully, method="split_allreduce", warm_up=1, timing="delayed", atol=5e-3, more=0.2)
     run = compare(me, partly, wire_dtype="int8", timing="delayed", atol=5e-3)
     (lane,) = run.gossip._model.engine.ctx.buffers
     assert lane.incoming.nbytes + lane.outgoing.nbytes < 1.6 * run.gossip.layout.nbytes

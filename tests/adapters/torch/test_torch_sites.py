@@ -107,7 +107,7 @@ def test_recipes_equal_the_simulator_and_a_site_sends_one_copy(me: Rank) -> None
         ({}, 3, 32, 1e-6),
         ({"method": "allreduce"}, 3, 32, 1e-6),
         ({"recipe": "accurate"}, 3, 7, 0.03),
-        ({"recipe": "accurate", "timing": "delayed"}, 3, 4, 0.2),
+        ({"recipe": "accurate", "bits": 4}, 3, 4, 0.2),
         ({"recipe": "decentralized"}, 30, 4, 0.03),
     ):
         run = Run(torch.optim.SGD, **options).train(steps - 1)

@@ -197,7 +197,7 @@ ONE, PASSES = {"uses": "a"}, {"uses": "a", "backward_passes_per_step": 2}
 LOOPS = [
     # the loop, its options, and for agreed reductions the iterations that are done at the stop
     (one_backward, {}, {3: 2, 4: 2}),
-    (one_backward, {"recipe": "accurate", "timing": "awc"}, {3: 2}),
+    (one_backward, {"recipe": "accurate"}, {3: 2}),
     (cleared_at_the_end, {**ONE, "timing": "awc"}, {2: 2}),
     (gan, {}, {1: 1, 8: 2, 11: 3}),
     (in_turns, {}, {1: 1, 4: 3}),

@@ -38,7 +38,7 @@ def field_of(name: str, tensor: torch.Tensor) -> Field:
     Raises:
         ConfigError: for a dtype that cannot be averaged.
     """
-    dtype, size, shape = tensor.dtype, tensor.numel(), _axes(tensor)
+    dtype, size, shape = tensor.dtype, tensor.numel(), tuple(tensor.shape)
     if dtype in COMPLEX:
         dtype, size, shape = COMPLEX[dtype], size * 2, (*shape, 2)
     if dtype not in NAMES:
@@ -47,14 +47,6 @@ def field_of(name: str, tensor: torch.Tensor) -> Field:
             "averaged. Freeze it (requires_grad=False) or make it a buffer."
         )
     return Field(name, NAMES[dtype], size, compat.itemsize(dtype), shape=shape)
-
-
-def _axes(tensor: torch.Tensor) -> tuple[int, ...]:
-    """Its shape in the order of memory, which ``channels_last`` changes."""
-    if tensor.layout != torch.strided:
-        return tuple(tensor.shape)
-    pairs = zip(_Form.of(tensor).stride, tensor.shape, strict=True)
-    return tuple(size for _, size in sorted(pairs, reverse=True))
 
 
 def require_apart(names: Sequence[str], tensors: Sequence[torch.Tensor | None]) -> None:
