@@ -67,6 +67,16 @@ def test_given_arguments_win_over_saved_ones(me: Rank) -> None:
 
 
 @on_ranks(TWO_NODES)
+def test_a_file_of_the_delayed_accurate_recipe_gets_four_bits(me: Rank) -> None:
+    as_it_was = {"recipe": "'accurate'", "timing": "'delayed'", "warm_up": "2"}
+    with tempfile.TemporaryDirectory() as folder:
+        model = distributed(recipe="accurate")
+        model.optimizer._wrapping = replace(model.optimizer._wrapping, texts=as_it_was)
+        model.save(path := f"{folder}/a.keras")
+        assert settings(hvd.load_model(path)) == settings(distributed(recipe="accurate", bits=4))
+
+
+@on_ranks(TWO_NODES)
 def test_an_argument_that_a_file_cannot_hold_is_named(me: Rank) -> None:
     with tempfile.TemporaryDirectory() as folder:
         distributed(segments=str.upper, seed=3).save(path := f"{folder}/a.keras")

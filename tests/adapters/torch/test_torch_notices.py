@@ -208,23 +208,6 @@ def test_rank_0_says_in_one_short_line_what_trains_and_how(me: Rank) -> None:
             assert level == "INFO"
 
 
-@on_ranks([Job(2)], bare=True)
-def test_the_first_line_says_if_overlap_changes_the_recipes_bits(me: Rank) -> None:
-    for options, says in (
-        ({"timing": "delayed"}, "sends 4 bits, not 7"),
-        ({"timing": "auto"}, "gradients get 4 bits, not 7"),
-        ({"timing": "delayed", "bits": 6}, ""),
-        ({"timing": None, "bits": None, "wire_dtype": None}, ""),
-    ):
-        with logged() as lines:
-            hvd.init(node_size=1)
-            train(me, steps=1, recipe="accurate", **options)
-            hvd.shutdown()
-        first = [line for _, line in lines if DECIDES in line]
-        assert len(first) == (me.rank == 0)
-        assert all(says in line and ("bits" in line) == bool(says) for line in first)
-
-
 @pytest.mark.extended
 @pytest.mark.slow
 def test_who_changed_nothing_but_the_import_reads_three_lines() -> None:

@@ -20,7 +20,7 @@ from safetensors.torch import load_file
 from scripted import config_named, scripted
 
 import gossip_hvd.torch as hvd
-from gossip_hvd import messages
+from gossip_hvd import ConfigError, messages
 from gossip_hvd.methods import RoundedAllReduce
 
 ROUNDED_OTHERWISE = {
@@ -241,3 +241,9 @@ def test_states_of_split_allreduce_go_on_in_the_quantized_all_reduce(me: Rank) -
             for one in (run, by_hand):
                 one.optimizer.gossip.drain()
                 assert one.optimizer.gossip.round == split_sample.STEPS + 1
+
+
+@on_ranks([Job(2)])
+def test_the_program_of_a_delayed_accurate_recipe_is_told_what_to_type(me: Rank) -> None:
+    with pytest.raises(ConfigError, match="pass bits=4"):
+        split_sample.Training(recipe="accurate", timing="delayed").step()
