@@ -5,7 +5,7 @@ exchanges, ``Stage.codec`` how a mean is quantized, ``when`` and ``overlaps`` wh
 applied, and ``standard_mixing`` whether the engine's own loops, the GPU and overlap with backward
 apply. For examples of the optional functions see Gossip-AGA (``note``, ``observe``, ``finish``),
 CECA (``arrays``, ``begin``, ``message``), SGP (``before_step``, ``after_step``), DecentLaM
-(``when``), ``split_allreduce`` (``reducer``) and the sparse recipe (``tunes``).
+(``when``) and the sparse recipe (``tunes``).
 """
 
 from __future__ import annotations
