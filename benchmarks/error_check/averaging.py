@@ -9,14 +9,15 @@ from itertools import accumulate
 import numpy as np
 import torch
 
+from gossip_hvd.allreduce import running_rms
 from gossip_hvd.auto.candidates import ALL_REDUCES, EXACT, ruled_out_by_default
 from gossip_hvd.auto.guards.codec_error import HISTORY, LIMIT, WINDOW, GradientSamples
 from gossip_hvd.auto.guards.quantization_error import FOR_A_FINDING, FOR_A_PROOF, PERIOD
+from gossip_hvd.buffer.exact_tensors import is_vector_or_small
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.buffer.sampling import BLOCK, places_of_blocks
 from gossip_hvd.compression.codec import Side, key_of
 from gossip_hvd.compression.normalized import Normalized
-from gossip_hvd.engine.arithmetic import running_rms
 from gossip_hvd.methods import RoundedAllReduce
 
 QUANTIZED = {
@@ -75,7 +76,10 @@ class Averaging:
             self._judge(step)
         mean = self._gradients.mean(axis=0) if name == EXACT else self._quantized(name, step)
         for start, p in zip(self._starts, self._parameters, strict=True):
-            p.grad = torch.from_numpy(mean[start : start + p.numel()]).view_as(p)
+            place = slice(start, start + p.numel())
+            if is_vector_or_small(p.shape):
+                mean[place] = self._gradients[:, place].mean(axis=0)
+            p.grad = torch.from_numpy(mean[place]).view_as(p)
 
     def _choice(self) -> str:
         allowed = [name for name in QUANTIZED if name in self.fits_from]

@@ -162,7 +162,7 @@ def _fused(part: Part, gradients: Memory) -> tuple[FusedCodec, Scattered] | None
     """Return the codec and the tensors, if the codec's C loops can use them in place."""
     if not (isinstance(part.codec, FusedCodec) and part.chunk.dtype == "float32"):
         return None
-    tensors, places = [], []
+    tensors, places = list[Bytes](), list[int]()
     for piece in part.pieces:
         if (tensor := gradients.stretch(GRADIENTS, *_addresses(part, piece))) is None:
             return None

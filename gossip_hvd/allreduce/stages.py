@@ -163,12 +163,12 @@ class CpuStages(Stages):
         """See ``Stages``."""
         buckets = self._buckets
         for index in filter(buckets.owned.__contains__, self.batches[batch]):
-            parts = buckets.terms[index], buckets.means[index]
-            given = self._gradients.pop(index), self.rooms_for_terms(index), self._masses
+            term, mean, gradients = buckets.terms[index], buckets.means[index], self._gradients
+            given = term, mean, gradients.pop(index), self.rooms_for_terms(index), self._masses
             side = self._side(index, self._inputs.key)
             if self._inputs.measures:
-                host.measure_mean(*parts, *given, side, self._sums)
-            host.average(*parts, *given, side, self.mean(index))
+                host.measure_mean(*given, side, self._sums)
+            host.average(*given, side, self.mean(index))
         return None
 
     def decode(self, batch: int) -> Event | None:

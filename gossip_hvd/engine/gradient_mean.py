@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Generator, Iterator, Sequence
-from enum import IntEnum
+from enum import Enum, auto
 from typing import cast
 
 import numpy as np
@@ -32,14 +32,14 @@ from gossip_hvd.methods.plan import GRADIENTS, Round
 from gossip_hvd.transport.exchange import tag_of
 
 
-class Objection(IntEnum):
+class Objection(Enum):
     """Why all ranks discard a round before it has changed a gradient."""
 
-    CHANGED = 0
+    CHANGED = auto()
     """Backward has raised, or has changed a gradient after it was read."""
-    OUT_OF_RANGE = 1
+    OUT_OF_RANGE = auto()
     """The codec cannot carry some gradient."""
-    OTHER_RMS = 2
+    OTHER_RMS = auto()
     """The ranks differ in the running RMS, as after each has loaded its own shard of it."""
 
 
@@ -129,21 +129,32 @@ class GradientMean(InFlight):
         spec, ctx, buckets = self.spec, self.spec.ctx, self._buckets
         has_changed = self.ready is not None and not self.ready.source.intact
         sums = yield from self._sums()
-        rms = (ctx.rms.origin, ctx.rms.rounds) if self.is_normalized else (0, 0)
-        peaks = sums[:, Sum.PEAK] if buckets.is_quantized else []
-        mine = np.array([has_changed, 0, *rms, *np.negative(rms), *peaks], np.float64)
-        in_node = Agreement(ctx, spec.sequence, "end backward", in_node=True)
+        # The ranks agree on the largest of each number, so a negated one gives the least.
+        rms = np.array([ctx.rms.origin, ctx.rms.rounds]) * self.is_normalized
+        peaks = sums[: len(sums) * buckets.is_quantized, Sum.PEAK]
+        of_node = np.concatenate([[has_changed], rms, -rms, peaks], dtype=np.float64)
+        vote = Agreement(ctx, spec.sequence, "end backward", in_node=True)
         tag = tag_of("vote", spec.sequence, 0)
-        yield from self._polling(in_node.largest(mine, tag, ctx.siblings, ctx.siblings), own=False)
-        mine[Objection.OUT_OF_RANGE] = buckets.is_quantized and is_out_of_range(buckets, mine[6:])
+        yield from self._polling(vote.largest(of_node, tag, ctx.siblings, ctx.siblings), own=False)
+
+        common, peaks = np.split(of_node, [5])
         notes = np.full((len(ctx.nodes), spec.note.size), -np.inf)
         notes[ctx.node] = spec.note
-        found = np.append(mine[:6], notes)
-        yield from self._polling(largest_over_nodes(ctx, spec.sequence, spec.plan.stages[0], found))
-        if spec.note.size:
-            self._notes = {node: found[6:].reshape(notes.shape)[node] for node in buckets.others}
-        found[Objection.OTHER_RMS] = (found[2:4] + found[4:6]).any()  # largest ≠ least
-        return {objection for objection in Objection if found[objection]}
+        misfits = buckets.is_quantized and is_out_of_range(buckets, peaks)
+        of_all = np.concatenate([[misfits], common, notes.ravel()])
+        yield from self._polling(
+            largest_over_nodes(ctx, spec.sequence, spec.plan.stages[0], of_all)
+        )
+
+        any_misfits, any_changed, largest, negated_least, all_notes = np.split(of_all, [1, 2, 4, 6])
+        for node in buckets.others if spec.note.size else ():
+            self._notes[node] = all_notes.reshape(notes.shape)[node]
+        found = {
+            Objection.CHANGED: any_changed,
+            Objection.OUT_OF_RANGE: any_misfits,
+            Objection.OTHER_RMS: largest + negated_least,
+        }
+        return {objection for objection, numbers in found.items() if numbers.any()}
 
     def _sums(self) -> Generator[Subject, None, Array]:
         """Return the table of ``Sum``, once every batch is encoded."""

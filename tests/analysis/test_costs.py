@@ -99,6 +99,7 @@ def test_predicted_bytes_messages_and_memory_equal_the_engines(name: str) -> Non
             assert found.messages == pytest.approx(len(across) / NODES / steps, rel=0.01)
         held = [
             sum(a.nbytes for lane in e.ctx.buffers for a in (lane.incoming, lane.outgoing))
+            + getattr(e.ctx.all_reducer.stages, "nbytes", 0)
             + sum(a.nbytes for a in (*e.ctx.values.arrays.values(),))
             + sum(a.nbytes for a in (*e.ctx.values.replicas.values(),))
             for e in sim.engines

@@ -77,7 +77,7 @@ SIZES = {1: (2,), 2: (1, 2), 3: (2, 1, 1), 4: (2, 2, 2, 2), 5: (1, 2, 1, 3, 1), 
 
 SHAPE = ((5, "a"), (9, "a"), (30, "b"), (2, "b"), (17, "c"), (1, "c"))
 LAYOUT = Layout.blocks([Field(f"p{i}", "float64", k, 8, b) for i, (k, b) in enumerate(SHAPE)])
-SCALARS = [at // 8 for at, f in zip(LAYOUT.offsets, LAYOUT.fields, strict=True) if f.size == 1]
+
 SEGMENT_OF = [
     next(i for i, s in enumerate(LAYOUT.segments) if s.start <= byte < s.stop)
     for byte in range(0, LAYOUT.nbytes, 8)
@@ -121,11 +121,18 @@ def two_graphs(X: Any, **more: Any) -> Dense:
     return reference.Gossip(X, SEGMENT_OF, mixing=mixing, **more)
 
 
+def exact_columns(nodes: int) -> list[int]:
+    """Those of the last field, a scalar; with its padding, if it is all that a part holds."""
+    is_alone = LAYOUT.part_grid(nodes, SIZES[nodes]).chunks[-1].start == LAYOUT.offsets[-1]
+    first = LAYOUT.offsets[-1] // 8
+    return [*range(first, LAYOUT.nbytes // 8 if is_alone else first + 1)]
+
+
 def rounded_mean(X: Any, **more: Any) -> Dense:
     cells = LAYOUT.part_grid(len(X), SIZES[len(X)]).chunks
     owners = [cell.unit for cell in cells for _ in range(cell.nbytes // 8)]
     return reference_rounded.RoundedAllReduce(
-        X, SEGMENT_OF, seed=SEED, owners=owners, exact=SCALARS, **more
+        X, SEGMENT_OF, seed=SEED, owners=owners, exact=exact_columns(len(X)), **more
     )
 
 
@@ -138,7 +145,7 @@ def rotated_mean(X: Any, **more: Any) -> Dense:
         if start < cell.stop and cell.start < stop
     ]
     return reference_rounded.RotatedAllReduce(
-        X, SEGMENT_OF, seed=SEED, pieces=pieces, exact=SCALARS, **more
+        X, SEGMENT_OF, seed=SEED, pieces=pieces, exact=exact_columns(len(X)), **more
     )
 
 

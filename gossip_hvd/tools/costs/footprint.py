@@ -50,6 +50,10 @@ def memory(
     ]
     kept = 4 / job.itemsize if is_encoded(wire_dtype) else 0.0
     card = on_card(method, job)
+    if method.needs.replicated and method.needs.quantized and job.nodes > 1:
+        # Every rank has the means of the whole model, and the terms of the parts that it averages.
+        blocks = received[0] / job.ranks, received[1] * job.nodes / (job.nodes - 1)
+        return float(sum(map(pinned, blocks))) if card else sum(blocks) + mirror(method, job)
     copies = [
         load.on_wire(load.sent, job, None)
         if load.exact

@@ -13,7 +13,7 @@ from dataclasses import replace
 import numpy as np
 
 from gossip_hvd.allreduce.buckets import cut_into_parts
-from gossip_hvd.allreduce.parts import Part, travels_exactly
+from gossip_hvd.allreduce.parts import Part
 from gossip_hvd.allreduce.running_rms import RunningRms
 from gossip_hvd.buffer.layout import Chunk, ChunkGrid, Layout
 from gossip_hvd.buffer.memory import Bytes
@@ -89,8 +89,11 @@ class Mean:
         quantizes = self._is_all_reduce and first is not None and first.dtype is None
         grid = grids.of_gradients[quantizes] if self._is_all_reduce else grids.of_weights
         self._exact = np.zeros(layout.nbytes // size, bool)  # the columns that are never rounded
-        for field, start in zip(layout.fields, layout.offsets, strict=True):
-            self._exact[start // size :][: field.size] = quantizes and travels_exactly(field)
+        for cell in grid.chunks if quantizes else ():
+            part, exact = Part.of(layout, cell, first), self._exact[turn.table.columns(cell)]
+            exact[:] = not part.is_quantized
+            for piece in part.pieces:
+                exact[piece.at : piece.at + piece.size] |= piece.exact_at >= 0
         back = {cell: mean_codec(names[1], [cell], layout) for cell in grid.chunks}
         self._plan, self._grid, self._rms = plan, grid, rms or RunningRms(layout, ())
         self._heard = dict(enumerate(turn.notes)) if turn.notes[0].size else {}

@@ -70,7 +70,7 @@ class Run:
     """Adam on a quadratic loss whose minimum differs between ranks."""
 
     def __init__(self, kind=torch.optim.Adam, **options):
-        self.model = torch.nn.Linear(SIZE, 1, bias=False)
+        self.model = torch.nn.Linear(SIZE // 2, 2, bias=False)
         torch.nn.init.zeros_(self.model.weight)
         optimizer = kind(self.model.parameters(), 0.125)
         self.optimizer = hvd.DistributedOptimizer(
@@ -81,13 +81,13 @@ class Run:
     def train(self, steps):
         for _ in range(steps):
             self.optimizer.zero_grad()
-            ((self.model.weight - target(hvd.rank())).square().sum() / 2).backward()
+            ((self.model.weight.flatten() - target(hvd.rank())).square().sum() / 2).backward()
             self.optimizer.step()
         return self
 
     def weights(self):
         self.optimizer.gossip.drain()
-        return self.model.weight.detach()[0].clone()
+        return self.model.weight.detach().flatten().clone()
 
 
 def target(rank):
