@@ -437,8 +437,8 @@ def test_a_gpu_and_a_host_quantize_one_mean_also_after_a_backward_that_raised(ra
     expected = Run(rank, timing="blocking", **options).train(6).weights()
     with a_card() if rank.rank else nullcontext("cpu") as device:
         run = Run(rank, device=device, **options)
-    with device_runs(*["assign", "read_rows"] * rank.rank):
-        found = run.train(6, backward=retried).weights()
+        with device_runs(*["all_reduce_stages"] * rank.rank):
+            found = run.train(6, backward=retried).weights()
     torch.testing.assert_close(found, expected, rtol=0, atol=1e-3 * torch.cuda.is_available())
 
 
@@ -493,7 +493,7 @@ def test_shards_on_gpus_pass_through_horovod(rank: Rank) -> None:
             sent.append(piece.data.nbytes)
         post(self, what, piece)
 
-    for options in {}, {"recipe": "sparse"}, {"recipe": "accurate"}:
+    for options in {}, {"recipe": "sparse"}, {"method": "allreduce", "timing": "blocking"}:
         expected = Run(rank, **options).train().weights()
         with a_card() as device, mock.patch.object(Exchange, "_post", counted):
             run = Run(rank, device=device, **options)

@@ -24,6 +24,7 @@ from warned import warned
 import gossip_hvd.torch as hvd
 from gossip_hvd.auto.candidates import ALL_REDUCES, LOSSY
 from gossip_hvd.auto.policy import TRIAL
+from gossip_hvd.buffer.device import DeviceStep
 
 pytestmark = pytest.mark.default_method
 
@@ -77,7 +78,8 @@ def test_without_a_method_the_model_is_horovods(me: Rank) -> None:
 @on_ranks([Job(2), Job(4, "auto", 2)])
 def test_on_a_gpu_and_a_slow_link_it_quantizes_in_its_kernels(me: Rank) -> None:
     def trained(device):
-        with slow_link(1.0, 12.0):
+        # On a GPU, events time the steps under Horovod's all-reduce.
+        with slow_link(1.0, 12.0), mock.patch.object(DeviceStep, "seconds", return_value=(1, 12)):
             run = Training(me, width=256, device=device)
             for _ in range(4 * TRIAL):
                 run.train(1)

@@ -190,13 +190,13 @@ def test_decentralized_is_allreduce_at_first_and_then_stays_near_it(me: Rank) ->
 @on_ranks([Job(2, "node"), Job(2, "world"), Job(4, "node", 2)])
 def test_accurate_sums_and_skips_an_overflow_as_allreduce_does(me: Rank) -> None:
     def end(**options: Any) -> Any:
-        weight, scaler = torch.nn.Parameter(torch.zeros(100)), torch.amp.GradScaler("cpu")
+        weight, scaler = torch.nn.Parameter(torch.zeros(3, 100)), torch.amp.GradScaler("cpu")
         optimizer = torch.optim.SGD([weight], 0.01, momentum=0.9)
         hvd.DistributedOptimizer(optimizer, [("weight", weight)], op=hvd.Sum, **options)
         for step in range(6):
             factor = 1e38 if (step, me.rank) == (2, 1) else 1.0 + me.rank
             optimizer.zero_grad()
-            scaler.scale(factor * weight @ torch.linspace(1, 2, 100)).backward()
+            scaler.scale((factor * weight @ torch.linspace(1, 2, 100)).sum()).backward()
             scaler.step(optimizer)
             scaler.update()
         assert scaler.get_scale() == 2.0**15
