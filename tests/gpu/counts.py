@@ -6,8 +6,7 @@ NODE_SIZE is 0 for machines that meet by address. After OPTION, "+bf16" gives th
 dtype. With "+skip" node 0 skips its third step, and all ranks all-reduce their loss in every step.
 "+backward" sets that timing. "+resnet50" and "+bert" take the tensors of ResNet-50 and BERT-large
 in place of GPT-2, with noise as gradients. "+checks" turns on the occasional checks of the script,
-which sample the counted step. OPTION may also name an all-reduce among which the default chooses,
-or be "host" for a script without a method in its first steps.
+which sample the counted step. OPTION may also name an all-reduce among which the default chooses.
 
 GPT-2 is made SHRINK² times smaller, and with it every limit in bytes. So it has about as many
 tensors, chunks and batches as the real one, which SHRINK = 1 counts. The limits are TIMES times
@@ -201,9 +200,7 @@ def measure(shrink, node_size, times, option):
     model = torch.nn.parallel.DistributedDataParallel(net)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, foreach=True)
     named = {name: {"method": row.method} for name, row in ALL_REDUCES.items()}
-    how = (named | OPTIONS | {"host": {"method": None}})[option] | (
-        {"timing": "backward"} if "backward" in variants else {}
-    )
+    how = (named | OPTIONS)[option] | ({"timing": "backward"} if "backward" in variants else {})
     if not how.keys() & {"recipe", "method"} and shrink > 1:
         how = {**how, "chunk_bytes": (1 << 22) // shrink**2 // times}
     with a_card():

@@ -107,7 +107,7 @@ def test_a_longer_wait_for_a_core_during_the_transfer_is_the_librarys_work(
 ):
     now, queued = [0.0], [0.0]
     timer = RoundTimer(lambda: now[0], lambda: CpuTimes(now[0], queued[0]))
-    flight = SimpleNamespace(stages=[SimpleNamespace(waiting=[], chunks=[0])])
+    flight = SimpleNamespace(unadmitted=[], sent_chunks=1)
     now[0], queued[0] = 3.0, before
     timer.backward_begins()
     now[0], queued[0] = 4.0, before + during
@@ -124,6 +124,6 @@ def test_a_hooks_wait_for_a_core_counts_once():
     with timer.working():
         timer.backward_begins()
         now[0], queued[0] = 6.3, 0.2
-    timer.round_begins(SimpleNamespace(stages=[SimpleNamespace(waiting=[], chunks=[0])]), 0.0)
+    timer.round_begins(SimpleNamespace(unadmitted=[], sent_chunks=1), 0.0)
     timer.round_ends()
     assert timer.times[-1].own_work == pytest.approx(0.3)
