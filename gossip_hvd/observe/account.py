@@ -213,6 +213,9 @@ class Account:
                 self._over.append(event.flight)
 
     def _round_begins(self, mark: Mark) -> None:
+        known = self._under_way.get(mark.flight)
+        if known is not None and known.taken.number == mark.number:  # An all-reduce is repeated.
+            return
         plan: Round = mark.about
         rule = plan.stages[0].rule if plan.stages else "none"
         taken = RoundTaken(mark.flight, mark.number, rule, mark.time)
