@@ -13,7 +13,7 @@ import pytest
 from virtual_steps import TimedJob
 
 from gossip_hvd.allreduce.buckets import Buckets
-from gossip_hvd.engine.flights.flight import Flight
+from gossip_hvd.engine.gradient_mean import GradientMean
 from gossip_hvd.transport import EAGER, FAR, estimator, flows, traffic
 from gossip_hvd.transport.exchange import Exchange
 from gossip_hvd.transport.virtual_network import VirtualNetwork
@@ -79,12 +79,12 @@ def test_an_all_reduce_on_a_fast_link_has_one_request_for_each_peer_and_stage(
 
 def test_an_all_reduce_that_has_requested_its_whole_stage_is_idle_between_gradients(monkeypatch):
     def note_idle(flight):
-        if flight.stages[0].exchange.requests_once and flight.unadmitted:
+        if flight._carrier.exchanges[0].requests_once and flight.unadmitted:
             idle.append(flight.idle)
         return poll(flight)
 
-    idle, poll = [], Flight.poll
-    monkeypatch.setattr(Flight, "poll", note_idle)
+    idle, poll = [], GradientMean.poll
+    monkeypatch.setattr(GradientMean, "poll", note_idle)
     job = TimedJob(3, bandwidth=1e9, nbytes=24_000_000, tensors=2, method="allreduce")
     replace(job, warm_up=1, steps=1).step_seconds()
     assert sum(idle) > len(idle) / 4
