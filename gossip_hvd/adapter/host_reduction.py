@@ -88,12 +88,15 @@ class HostReduction:
 
     Attributes:
         all_ranks: the library's process set of all ranks; None if it cannot serve this model.
+        collectives: the same set if NCCL may carry the messages of this library's all-reduce, which
+            takes ``torch.distributed`` and nodes of one rank; otherwise None.
         current: the method by which the reduction under way spans all ranks; None if it does not.
         bytes_sent: by the library between nodes, for this rank; see ``count_bytes``.
     """
 
     def __init__(self) -> None:
         self.all_ranks: Any = None
+        self.collectives: Any = None
         self.current: HostAllReduce | None = None
         self.bytes_sent = 0
         self._library: HostLibrary | None = None

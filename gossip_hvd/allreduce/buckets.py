@@ -9,9 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from functools import cached_property
+from itertools import accumulate, chain
+from typing import NamedTuple
 
 from gossip_hvd.allreduce.parts import Part
-from gossip_hvd.buffer.layout import LARGE, Chunk, ChunkGrid, Layout, owner
+from gossip_hvd.buffer.layout import ALIGN, LARGE, Chunk, ChunkGrid, Layout, owner
 from gossip_hvd.compression.codec import Codec
 from gossip_hvd.topology.nodes import Cluster
 
@@ -37,7 +39,29 @@ def cut_into_parts(
 ) -> ChunkGrid:
     """Return the parts' addresses; ``ranges`` has ``Layout.ranges`` of each size of a node."""
     large, largest = LARGE_IF_QUANTIZED if quantized else LARGE, part_bytes(layout)
-    return layout.part_grid(nodes, ranges, large, largest, largest, joins_small=quantized)
+    return layout.part_grid(nodes, ranges, large, largest, largest, quantized=quantized)
+
+
+class Cycle(NamedTuple):
+    """A bucket for collectives: a run of parts of which every node owns about as many bytes.
+
+    Attributes:
+        blocks: for each node, the byte at which the message of each of its parts begins.
+        block_bytes: of the largest block, to which all are padded.
+    """
+
+    blocks: list[dict[int, int]]
+    block_bytes: int
+
+    @property
+    def parts(self) -> Iterable[int]:
+        """Those of all nodes."""
+        return chain.from_iterable(self.blocks)
+
+    @property
+    def sent_bytes(self) -> int:
+        """What each node sends in the all-to-all and the all-gather together."""
+        return 2 * (len(self.blocks) - 1) * self.block_bytes
 
 
 class Buckets:
@@ -109,6 +133,11 @@ class Buckets:
         """Return the tensors that have values in these parts."""
         return sorted({piece.field for index in indices for piece in self.terms[index].pieces})
 
+    def edges(self, indices: Iterable[int]) -> list[int]:
+        """Return where the messages of these parts begin in one buffer, and its bytes."""
+        sizes = (self.means[index].nbytes for index in indices)
+        return [*accumulate((n + -n % ALIGN for n in sizes), initial=0)]
+
     @property
     def has_one_part_a_node(self) -> bool:
         """Whether the model is so small that no node owns more than the bytes of one part."""
@@ -127,12 +156,40 @@ class Buckets:
         """Group the parts that this rank decodes into buckets of one dtype, each in order."""
         found: list[list[int]] = []
         filling: dict[str, tuple[list[int], int]] = {}
-        largest = min(BUCKET, max(BUCKET // 4, self.layout.nbytes // 8))
         for chunk in self.chunks(self.decoded):
             bucket, room = filling.get(chunk.dtype, ([], 0))
             if chunk.nbytes > room:
                 found.append(bucket := [])
-                room = largest
+                room = self._bucket_bytes
             bucket.append(chunk.index)
             filling[chunk.dtype] = bucket, room - chunk.nbytes
         return found
+
+    @property
+    def _bucket_bytes(self) -> int:
+        return min(BUCKET, max(BUCKET // 4, self.layout.nbytes // 8))
+
+    @cached_property
+    def cycles(self) -> list[Cycle]:
+        """The buckets for collectives; none unless parts are quantized, and rank j is node j.
+
+        Two communicators of NCCL may deadlock if ranks launch on them in different orders. So nodes
+        of several ranks, which reduce during backward too, use none between them.
+        """
+        nodes = self.cluster.nodes
+        if not self.is_quantized or any(ranks != (j,) for j, ranks in enumerate(nodes)):
+            return []
+        groups: dict[tuple[int, str], list[list[int]]] = {}
+        start = owner_before = 0
+        for chunk in self.grid.chunks:
+            if chunk.unit < owner_before and chunk.start - start >= self._bucket_bytes // 2:
+                start = chunk.start
+            owner_before = chunk.unit
+            by_owner = groups.setdefault((start, chunk.dtype), [[] for _ in nodes])
+            by_owner[chunk.unit].append(chunk.index)
+        return [self._cycle(by_owner) for by_owner in groups.values()]
+
+    def _cycle(self, by_owner: list[list[int]]) -> Cycle:
+        edges = [*map(self.edges, by_owner)]
+        blocks = [dict(zip(*pair, strict=False)) for pair in zip(by_owner, edges, strict=True)]
+        return Cycle(blocks, max(ends[-1] for ends in edges))

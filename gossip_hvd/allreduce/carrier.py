@@ -152,6 +152,11 @@ class Carrier:
         """Whether all messages of the round are complete."""
         return all(exchange.done for exchange in self.exchanges)
 
+    @property
+    def saved_bytes(self) -> int:
+        """Those that compaction will save in the next round on the terms sent so far."""
+        return self._compactions[TERMS].saved_bytes
+
     def is_idle_except(self, unsent: Container[int]) -> bool:
         """Return whether no message can move until more of the ``unsent`` parts are encoded."""
         between, in_node = self.exchanges[:2], self.exchanges[2:]

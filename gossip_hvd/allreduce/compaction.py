@@ -58,11 +58,14 @@ class Compaction:
         exchange: carries the messages.
         rank: this rank.
         number: of the round.
+
+    Attributes:
+        saved_bytes: by which the messages sent so far will be shorter in the next round.
     """
 
     def __init__(self, sizes: dict[Route, int], exchange: Exchange, rank: int, number: int) -> None:
         self._sizes, self._exchange, self._rank = sizes, exchange, rank
-        self._reviews = number % REVIEW == 0
+        self._reviews, self.saved_bytes = number % REVIEW == 0, 0
         self._last: tuple[Part, Bytes] | None = None  # A mean goes to all peers.
 
     def to_send(self, part: Part, peer: int, data: Bytes) -> Bytes:
@@ -75,6 +78,7 @@ class Compaction:
             self._last = part, compacted(data, records)
         compact = self._last[1]
         self._learn(route, compact.size)
+        self.saved_bytes += part.nbytes - (self._capacity(route) or part.nbytes)
         if not capacity:
             return data
         if compact.size <= capacity:

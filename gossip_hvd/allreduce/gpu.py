@@ -10,10 +10,8 @@ the gradients where they lie. Only messages cross PCIe, from and to pinned memor
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from itertools import accumulate
 from typing import Any, Protocol
 
 import numpy as np
@@ -25,7 +23,6 @@ from gossip_hvd.allreduce.parts import Sum
 from gossip_hvd.allreduce.running_rms import RunningRms
 from gossip_hvd.allreduce.stages import EarlyGradients, RoundInputs, Stages
 from gossip_hvd.buffer.device import Event
-from gossip_hvd.buffer.layout import ALIGN
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.normalized import Normalized
@@ -49,12 +46,121 @@ class Gpu(Protocol):
     def gradients_aside(self, fields: Sequence[int]) -> list[torch.Tensor]:
         """Return the loaded gradients, and let the side stream wait for the program's work."""
 
+    def follow(self) -> None:
+        """Let the side stream wait for all that the program has queued so far."""
+
     def join(self) -> None:
         """Let the program's stream wait for all that is queued on the side stream."""
 
 
+class BucketKernels:
+    """The three kernels for the parts of one bucket; make it and launch them in queued work.
+
+    The mappings give, by the index of a part, the byte at which a message lies in its buffer.
+
+    Args:
+        stages: have the running RMS, the sums, and the inputs of the round.
+        sent: this node's terms, for the parts of other nodes.
+        received: the first other node's terms, for the parts that this rank owns.
+        stride: the bytes from those to the next node's.
+        means: of all parts.
+    """
+
+    def __init__(
+        self,
+        stages: GpuStages,
+        sent: Mapping[int, int],
+        received: Mapping[int, int],
+        stride: int,
+        means: Mapping[int, int],
+    ) -> None:
+        buckets, self._shared = stages.buckets, stages.shared
+
+        def launcher(kind: Any, indices: Sequence[int], *offsets: Any) -> Any:
+            parts = [buckets.means[index] for index in indices]
+            firsts = [self._shared.rms.index(part.chunk.start) for part in parts]
+            upload = stages.gpu.to_device
+            return kind(parts, *offsets, upload, first_squares=firsts) if parts else None
+
+        owned, carried = [*received], [*received, *sent]
+        own = [*received.values()], stride, [means[i] for i in owned]
+        self._encode = launcher(Encode, carried, [*map(sent.get, carried)])
+        self._average = launcher(Average, owned, *own, stages.masses)
+        self._decode = launcher(Decode, [*means], [*means.values()])
+        self._gpu = stages.gpu
+        self._read, self._written = buckets.fields(carried), buckets.fields(means)
+        self._pointers = np.zeros(len(buckets.layout.fields), np.int64)
+        self._table: torch.Tensor | None = None
+
+    def gradients_to_read(self, early: EarlyGradients | None) -> list[torch.Tensor]:
+        """Return what ``encode`` and ``average`` take; they are kept until the round ends."""
+        found = early.tensors(self._read) if early else self._gpu.gradients_aside(self._read)
+        self._shared.in_use += found
+        return found
+
+    def gradients_to_write(self) -> list[torch.Tensor]:
+        """Return what ``decode`` takes."""
+        return self._gpu.gradients_aside(self._written)
+
+    def encode(self, gradients: list[torch.Tensor], sent: torch.Tensor) -> None:
+        """Write this node's terms."""
+        addresses, shared = self._addresses(self._read, gradients), self._shared
+        self._encode(addresses, shared.squares, sent, shared.sums, *shared.rounding)
+
+    def average(
+        self, gradients: list[torch.Tensor], received: torch.Tensor, means: torch.Tensor
+    ) -> None:
+        """Write the means that this rank owns, if there are any."""
+        addresses, shared = self._addresses(self._read, gradients), self._shared
+        if self._average:
+            self._average(addresses, shared.squares, received, means, shared.sums, *shared.rounding)
+
+    def decode(self, gradients: list[torch.Tensor], means: torch.Tensor) -> None:
+        """Write the means to the gradients, and update the running RMS."""
+        addresses, shared = self._addresses(self._written, gradients), self._shared
+        self._decode(addresses, shared.squares, means, *shared.learning)
+
+    def _addresses(self, fields: list[int], gradients: list[torch.Tensor]) -> torch.Tensor:
+        """Return the table of these gradients, copied to the GPU again if one has moved."""
+        pointers = [gradient.data_ptr() for gradient in gradients]
+        if self._table is None or self._pointers[fields].tolist() != pointers:
+            self._pointers[fields] = pointers
+            self._table = self._gpu.to_device(self._pointers)
+        return self._table
+
+
+class _Shared:
+    """What the kernels of all buckets use; make it in queued work.
+
+    Attributes:
+        squares: the running RMS on the GPU; None unless the codec divides by it.
+        sums: the table of ``Sum``.
+        rounding, learning: the last arguments of the kernels in this round.
+        in_use: gradients whose addresses queued kernels may read.
+    """
+
+    def __init__(self, buckets: Buckets, rms: RunningRms, gpu: Gpu) -> None:
+        self.rms, self._gpu, self.in_use = rms, gpu, list[torch.Tensor]()
+        cells = len(buckets.layout.fields) * len(Sum)
+        self.sums = gpu.allocate(4 * cells).view(torch.float32).view(-1, len(Sum))
+        keeps_rms = isinstance(buckets.codecs[1], Normalized)
+        self.squares = gpu.allocate(2 * rms.size).view(torch.int16) if keeps_rms else None
+        self._download = partial(_download, gpu.aside, self.squares)
+
+    def begin(self, inputs: RoundInputs) -> None:
+        """Clear the sums, and take the running RMS if it is elsewhere, as after a load."""
+        rms, gpu, squares = self.rms, self._gpu, self.squares
+        self.rounding = inputs.key, inputs.measures
+        self.learning = inputs.learning_key, rms.period
+        gpu.aside(self.sums.zero_)
+        if squares is not None and rms.on_device is not self._download:
+            known = torch.from_numpy(rms.squares.view(np.int16)) if rms.has_history else None
+            gpu.aside(squares.zero_ if known is None else partial(squares.copy_, known))
+            rms.move_to_device(self._download)
+
+
 class _Bucket:
-    """The launchers of one bucket, and the pinned memory of its messages.
+    """The pinned memory of one bucket's messages.
 
     ``messages`` has a place for each part: first those that this rank owns, then the others that it
     carries, then those of its siblings. A place holds this node's term, and later the mean.
@@ -65,40 +171,18 @@ class _Bucket:
         self.owned = [i for i in indices if i in buckets.owned]
         self.foreign = [i for i in indices if i in carried and i not in buckets.owned]
         self.indices = [*self.owned, *self.foreign, *(i for i in indices if i not in carried)]
-        sizes = [n + -n % ALIGN for n in (buckets.means[i].nbytes for i in self.indices)]
-        *starts, self.nbytes = edges = [*accumulate(sizes, initial=0)]
+        *starts, self.nbytes = edges = buckets.edges(self.indices)
         self.offsets = dict(zip(self.indices, starts, strict=True))
         self.owned_bytes = edges[len(self.owned)]
         self.carried_bytes = edges[len(self.owned) + len(self.foreign)]
         self.messages = gpu.pinned(self.nbytes)
         self.terms = gpu.pinned(self.owned_bytes * len(buckets.others))
-        self.fields_read = buckets.fields(self.owned + self.foreign)
-        self.fields_written = buckets.fields(indices)
-        self.gradients: list[torch.Tensor] = []  # kept while kernels may use their addresses
-        self._pointers = np.zeros(len(buckets.layout.fields), np.int64)
-        self._addresses: torch.Tensor | None = None
+        self.gradients: list[torch.Tensor] = []
 
-    def build(self, buckets: Buckets, masses: Sequence[float], rms: RunningRms, gpu: Gpu) -> None:
+    def build(self, stages: GpuStages) -> None:
         """In queued work: copy the launchers' tables to the GPU."""
-
-        def launcher(kind: Any, indices: Sequence[int], *offsets: Any) -> Any:
-            parts = [buckets.means[index] for index in indices]
-            firsts = [rms.index(part.chunk.start) for part in parts]
-            return kind(parts, *offsets, gpu.to_device, first_squares=firsts) if parts else None
-
-        own, foreign = ([self.offsets[i] for i in some] for some in (self.owned, self.foreign))
-        masses = masses or [1.0] * len(buckets.cluster.nodes)
-        self.encode = launcher(Encode, self.owned + self.foreign, [None] * len(own) + foreign)
-        self.average = launcher(Average, self.owned, own, self.owned_bytes, own, masses)
-        self.decode = launcher(Decode, self.indices, [*self.offsets.values()])
-
-    def addresses(self, fields: list[int], gradients: list[torch.Tensor], gpu: Gpu) -> torch.Tensor:
-        """In queued work: return the table of these gradients, copied again if one has moved."""
-        pointers = [gradient.data_ptr() for gradient in gradients]
-        if self._addresses is None or self._pointers[fields].tolist() != pointers:
-            self._pointers[fields] = pointers
-            self._addresses = gpu.to_device(self._pointers)
-        return self._addresses
+        sent, own = ({i: self.offsets[i] for i in some} for some in (self.foreign, self.owned))
+        self.kernels = BucketKernels(stages, sent, own, self.owned_bytes, self.offsets)
 
 
 class GpuStages(Stages):
@@ -112,101 +196,76 @@ class GpuStages(Stages):
         self, buckets: Buckets, masses: Sequence[float], rms: RunningRms, gpu: Gpu
     ) -> None:
         super().__init__(buckets, masses, rms)
-        self.batches, self._gpu = buckets.in_buckets(), gpu
+        self.buckets, self.batches, self.gpu = buckets, buckets.in_buckets(), gpu
+        self.masses = masses or [1.0] * len(buckets.cluster.nodes)
         self._all = [_Bucket(buckets, batch, gpu) for batch in self.batches]
         self._bucket_of = {index: one for one in self._all for index in one.indices}
-        self._squares: weakref.ref[torch.Tensor] | None = None
         self._sums_on_host = gpu.pinned(4 * len(buckets.layout.fields) * len(Sum))
-        keeps_rms = isinstance(buckets.codecs[1], Normalized)
-        known = rms.squares if keeps_rms and rms.has_history else None
-        squares = gpu.aside(partial(self._allocate, keeps_rms, known)).wait()
-        if squares is not None:  # The RMS owns them, so they are freed when it is moved or reset.
-            self._squares = weakref.ref(squares)
-            rms.move_to_device(partial(_download, gpu.aside, squares))
+        gpu.aside(self._allocate).wait()
 
-    def _allocate(self, keeps_rms: bool, known: Array | None) -> torch.Tensor | None:
-        buckets, gpu = self._buckets, self._gpu
-        self._messages = gpu.allocate(max((one.nbytes for one in self._all), default=0))
-        self._terms = gpu.allocate(max((one.terms.nbytes for one in self._all), default=0))
-        self._sums = gpu.allocate(self._sums_on_host.nbytes).view(torch.float32).view(-1, len(Sum))
+    def _allocate(self) -> None:
+        self._messages = self.gpu.allocate(max((one.nbytes for one in self._all), default=0))
+        self._terms = self.gpu.allocate(max((one.terms.nbytes for one in self._all), default=0))
+        self.shared = _Shared(self.buckets, self._rms, self.gpu)
         for one in self._all:
-            one.build(buckets, self._masses, self._rms, gpu)
-        if not keeps_rms:
-            return None
-        squares = gpu.allocate(2 * self._rms.size).view(torch.int16)
-        if known is not None:
-            squares.copy_(torch.from_numpy(known.view(np.int16)))
-        return squares
+            one.build(self)
 
     def begin(self, inputs: RoundInputs) -> None:
         """See ``Stages``."""
         super().begin(inputs)
-        self._round_squares = self._squares and self._squares()
-        self._gpu.aside(self._sums.zero_)
+        self.shared.begin(inputs)
 
     def end(self) -> None:
         """See ``Stages``."""
         super().end()
-        self._round_squares = None
+        self.shared.in_use = []
         for one in self._all:
             one.gradients = []
 
     def encode(self, batch: int, early: EarlyGradients | None) -> Event:
         """See ``Stages``."""
-        one, gpu, inputs = self._all[batch], self._gpu, self._inputs
-        one.gradients = (
-            early.tensors(one.fields_read) if early else gpu.gradients_aside(one.fields_read)
-        )
+        one = self._all[batch]
+        one.gradients = one.kernels.gradients_to_read(early)
 
         def work() -> None:
-            addresses = one.addresses(one.fields_read, one.gradients, gpu)
-            given = self._messages, self._sums, inputs.key, inputs.measures
-            one.encode(addresses, self._round_squares, *given)
+            one.kernels.encode(one.gradients, self._messages)
             _copy(_tensor(one.messages), self._messages, one.owned_bytes, one.carried_bytes)
 
-        return gpu.aside(work)
+        return self.gpu.aside(work)
 
     def average(self, batch: int) -> Event:
         """See ``Stages``."""
-        one, inputs = self._all[batch], self._inputs
+        one = self._all[batch]
 
         def work() -> None:
             _copy(self._terms, _tensor(one.terms), 0, one.terms.nbytes)
-            addresses = one.addresses(one.fields_read, one.gradients, self._gpu)
-            given = self._terms, self._messages, self._sums, inputs.key, inputs.measures
-            one.average(addresses, self._round_squares, *given)
+            one.kernels.average(one.gradients, self._terms, self._messages)
             _copy(_tensor(one.messages), self._messages, 0, one.owned_bytes)
 
-        return self._gpu.aside(work)
+        return self.gpu.aside(work)
 
     def decode(self, batch: int) -> Event:
         """See ``Stages``."""
-        one, gpu, learning = (
-            self._all[batch],
-            self._gpu,
-            (self._inputs.learning_key, self._rms.period),
-        )
-        gradients = gpu.gradients_aside(one.fields_written)
+        one = self._all[batch]
+        gradients = one.kernels.gradients_to_write()
 
         def work() -> None:
             _copy(self._messages, _tensor(one.messages), 0, one.nbytes)
-            addresses = one.addresses(one.fields_written, gradients, gpu)
-            one.decode(addresses, self._round_squares, self._messages, *learning)
+            one.kernels.decode(gradients, self._messages)
 
-        decoded = gpu.aside(work)
-        gpu.join()  # A fault-tolerant job may drop the round, and restore the gradients.
+        decoded = self.gpu.aside(work)
+        self.gpu.join()  # A fault-tolerant job may drop the round, and restore the gradients.
         return decoded
 
     def sums(self) -> Event:
         """See ``Stages``."""
 
         def work() -> Array:
-            _tensor(self._sums_on_host).copy_(
-                self._sums.view(-1).view(torch.uint8), non_blocking=True
-            )
+            on_gpu = self.shared.sums.view(-1).view(torch.uint8)
+            _tensor(self._sums_on_host).copy_(on_gpu, non_blocking=True)
             return self._sums_on_host.view(np.float32).reshape(-1, len(Sum))
 
-        return self._gpu.aside(work)
+        return self.gpu.aside(work)
 
     def term(self, index: int) -> Bytes:
         """See ``Stages``."""
@@ -234,7 +293,7 @@ def _copy(target: torch.Tensor, source: torch.Tensor, start: int, stop: int) -> 
         target[start:stop].copy_(source[start:stop], non_blocking=True)
 
 
-def _download(aside: Callable[[Callable[[], Any]], Event], squares: torch.Tensor) -> Array:
+def _download(aside: Callable[[Callable[[], Any]], Event], squares: Any) -> Array:
     values = np.empty(len(squares), np.uint16)
     aside(lambda: torch.from_numpy(values.view(np.int16)).copy_(squares)).wait()
     return values

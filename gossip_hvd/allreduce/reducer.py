@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import cache
+from typing import TYPE_CHECKING
 
 import ml_dtypes
 import numpy as np
@@ -19,6 +20,9 @@ from gossip_hvd.compression.codec import Codec
 from gossip_hvd.compression.normalized import Normalized
 from gossip_hvd.topology.nodes import Cluster
 
+if TYPE_CHECKING:
+    from gossip_hvd.allreduce.gpu_collectives import CollectiveStages
+
 Codecs = tuple[Codec | None, Codec | None]
 """Of the nodes' gradients and of their mean; None for exact values."""
 
@@ -33,6 +37,8 @@ class AllReducer:
         measures: whether rounds fill all columns of ``Sum``. On a CPU that takes further passes.
         sums: yields this rank's table of ``Sum``, if the last round ``measures``; otherwise None.
         stages: of the last round.
+        collectives: what lets NCCL carry the messages of ``stages``; None if this rank cannot.
+        order: of the buckets, once all ranks have agreed to use ``collectives``; otherwise empty.
     """
 
     def __init__(
@@ -44,6 +50,8 @@ class AllReducer:
         self.measures = False
         self.sums: Event | None = None
         self.stages: Stages | None = None
+        self.collectives: CollectiveStages | None = None
+        self.order: list[int] = []
 
     def buckets(self, codecs: Codecs) -> Buckets:
         """Return the model's parts under these codecs."""
@@ -68,10 +76,11 @@ class AllReducer:
             device: the GPU that has the gradients; None if the host has.
             reserve: returns whether rounds may keep so many bytes on that GPU.
         """
-        is_normalized = isinstance(buckets.codecs[1], Normalized)
-        rms_bytes = 2 * rms.size if is_normalized or rms.on_device else 0
-        has_room = device is not None and reserve(buckets.scratch_bytes + rms_bytes)
-        key = buckets, shares, device, has_room, bool(rms.on_device) and is_normalized
+        if self.order and self.collectives and self.collectives.stages.buckets is buckets:
+            return self.collectives.stages  # The other ranks rely on it.
+        self.order = []
+        has_room = device is not None and reserve(_bytes_on_gpu(buckets, rms))
+        key = buckets, shares, device, has_room
         if self.stages is None or key != self._key:
             self.release()
             nodes = [buckets.node, *buckets.others] if shares else []
@@ -81,12 +90,30 @@ class AllReducer:
             else:
                 on_gpu = device.all_reduce_stages(*given) if has_room else None
                 self.stages = on_gpu or CopyingStages(*given, device)
-            self._key = buckets, shares, device, has_room, bool(rms.on_device) and is_normalized
+            self._key = key
         return self.stages
+
+    def prepare_collectives(
+        self, buckets: Buckets, rms: RunningRms, device: Device, reserve: Callable[[int], bool]
+    ) -> bool:
+        """Return whether this rank can send the next round by collectives; see ``stages_for``."""
+        without = _bytes_on_gpu(buckets, rms)
+        sent = [cycle.sent_bytes for cycle in buckets.cycles]  # no less than the means and terms
+        if reserve(without + sum(sent) + max(sent)):
+            self.collectives = self.collectives or device.collective_stages(self.stages)
+        else:
+            self.collectives = None
+            reserve(without)
+        return self.collectives is not None
 
     def release(self) -> None:
         """Free the memory of the messages; no round may be under way."""
-        self.stages = None
+        self.stages, self.collectives, self.order = None, None, []
+
+
+def _bytes_on_gpu(buckets: Buckets, rms: RunningRms) -> int:
+    keeps_rms = isinstance(buckets.codecs[1], Normalized) or rms.on_device
+    return buckets.scratch_bytes + (2 * rms.size if keeps_rms else 0)
 
 
 def is_out_of_range(buckets: Buckets, peaks: Array) -> bool:

@@ -173,9 +173,15 @@ class AllReduceRound:
         return bool(self._on_gpu)
 
     @property
-    def has_all_means(self) -> bool:
-        """Whether only decoding is left."""
-        return self._carrier.done and not (self.unadmitted or any(self._missing_means))
+    def needs_polls(self) -> bool:
+        """Whether more than decoding is left."""
+        return not self._carrier.done or bool(self.unadmitted) or any(self._missing_means)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether nothing will happen until more parts are admitted."""
+        has_work = self.is_writing or self.awaits_gpu
+        return not has_work and self._carrier.is_idle_except(self.unadmitted)
 
     @property
     def done(self) -> bool:

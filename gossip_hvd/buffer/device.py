@@ -160,6 +160,15 @@ class Device(ABC):
     def all_reduce_stages(self, buckets: Any, masses: Sequence[float], rms: Any) -> Any:
         """Return ``allreduce.gpu.GpuStages``; None if the GPU cannot run their kernels."""
 
+    @property
+    @abstractmethod
+    def has_collectives(self) -> bool:
+        """Whether NCCL connects the GPUs of all ranks, and may be called during backward."""
+
+    @abstractmethod
+    def collective_stages(self, stages: Any) -> Any:
+        """Return ``CollectiveStages``; None without ``GpuStages``, or without room."""
+
     @abstractmethod
     def pinned(self, nbytes: int) -> Bytes:
         """Allocate host memory that the GPU can read and write while the host goes on."""

@@ -338,7 +338,7 @@ class Layout:
         largest: int = LARGEST_MESSAGE,
         stripe: int | None = None,
         *,
-        joins_small: bool = False,
+        quantized: bool = False,
     ) -> ChunkGrid:
         """The chunks of ``parts`` equal parts; part j is spread evenly over all shards.
 
@@ -347,19 +347,20 @@ class Layout:
         its chunks are cut to about ``largest`` bytes.
 
         With ``stripe``, parts are interleaved in stripes of at most so many bytes, so that the
-        gradients of any layers load all links. Two parts load both links anyway.
+        gradients of any layers load all links. Two exact parts load both links anyway.
 
-        With ``joins_small``, small fields such as biases join the chunk before them. That saves a
-        message each, and costs no copy if the chunk is encoded anyway.
+        If they are ``quantized``, small fields such as biases join the chunk before them. That
+        saves a message each, and costs no copy, since the chunk is encoded anyway.
         """
         sizes = set(node_sizes)
         pieces = parts * max(sizes, default=1)
-        each = max(1, -(-self.nbytes // (pieces * stripe))) if stripe and parts > 2 else 1
+        is_striped = parts > 2 or quantized  # Collectives need each owner in each bucket.
+        each = max(1, -(-self.nbytes // (pieces * stripe))) if stripe and is_striped else 1
         spans = [Span(a, b) for a, b in pairwise(even_cuts(self.nbytes, pieces * each))]
         grid = self._grid(spans, sizes, LARGEST_MESSAGE, self._grains(large))
         # Alignment may make a stripe a little longer.
         cut = list(self._cut(grid.chunks, largest + ALIGN * (each > 1)))
-        if joins_small:
+        if quantized:
             borders = {border for ranks in sizes for border in even_cuts(self.nbytes, ranks)}
             cut = _with_small_ranges_joined(cut, borders)
         chunks = (Chunk(i, c.unit % parts, a, b, c.dtype) for i, (c, a, b) in enumerate(cut))

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from enum import Enum, auto
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 import numpy as np
 
 from gossip_hvd.allreduce.carrier import MEANS, TERMS, Carrier, Link
+from gossip_hvd.allreduce.compaction import DENSE
 from gossip_hvd.allreduce.parts import Sum
 from gossip_hvd.allreduce.reducer import is_out_of_range
 from gossip_hvd.allreduce.round import AllReduceRound
@@ -30,6 +31,9 @@ from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.delegating import Delegating
 from gossip_hvd.methods.plan import GRADIENTS, Round
 from gossip_hvd.transport.exchange import tag_of
+
+if TYPE_CHECKING:
+    from gossip_hvd.allreduce.gpu_collectives import CollectiveRound
 
 
 class Objection(Enum):
@@ -58,6 +62,8 @@ def is_all_reduce(method: Method, plan: Round, nodes: int) -> bool:
 class GradientMean(InFlight):
     """One all-reduce of gradients on one rank.
 
+    Its messages take this library's wire, unless the last vote has chosen NCCL's collectives.
+
     Args:
         spec: describes the round.
         source: has the gradients during backward; None if they are all in memory.
@@ -74,26 +80,40 @@ class GradientMean(InFlight):
         )
         keys = key_of(seed, number, ctx.node), key_of(seed, number, 0)
         self._stages.begin(RoundInputs(values.memory, *keys, self._reducer.measures))
-        self._carrier = Carrier(buckets, _link(spec), spec.sequence, number)
-        record, sequence = ctx.record, spec.sequence
-        self._round = AllReduceRound(
-            buckets, self._stages, self._carrier, lambda what, *at: record(what, sequence, *at)
-        )
+        self._carrier: Carrier | None = None
+        self._round: AllReduceRound | CollectiveRound
+        if self._reducer.order and self._reducer.collectives:
+            self._round = self._reducer.collectives.start(self._reducer.order, self._count_bytes)
+        else:
+            self._carrier = Carrier(buckets, _link(spec), spec.sequence, number)
+            record, sequence = ctx.record, spec.sequence
+            self._round = AllReduceRound(
+                buckets, self._stages, self._carrier, lambda what, *at: record(what, sequence, *at)
+            )
+        self._turns: dict[int, int] = {}  # the order in which backward has finished the parts
         self._gather: Gather | DeviceGather | None = None
         self._notes: dict[int, Array] = {}
         self._is_done, self.sent_chunks = False, len(buckets.carried)
         self.is_normalized = isinstance(codecs[1], Normalized)
         if not self.needs_vote:
             self.start_applying()  # So exact means may arrive in the gradients themselves.
-        # A later request queues behind this rank's own data, and a small model would lose all that
-        # backward could hide. A mean leaves its owner after this rank's term, so it is never early.
-        at_once = source is not None and buckets.has_one_part_a_node
-        if at_once or self._carrier.exchanges[TERMS].requests_once:
-            self._round.request(TERMS, buckets.carried[::-1])
-        if at_once:
-            self._round.request(MEANS, buckets.carried[::-1])
+        if self._carrier and isinstance(self._round, AllReduceRound):
+            # A later request queues behind this rank's own data, and a small model would lose all
+            # that backward could hide. A mean leaves its owner after this rank's term, never early.
+            at_once = source is not None and buckets.has_one_part_a_node
+            if at_once or self._carrier.exchanges[TERMS].requests_once:
+                self._round.request(TERMS, buckets.carried[::-1])
+            if at_once:
+                self._round.request(MEANS, buckets.carried[::-1])
         if source:
-            self.ready = ReadyChunks(ctx.layout, self.unadmitted, source, math.inf)
+            given = ctx.layout, self.unadmitted, source, math.inf
+            self.ready = ReadyChunks(*given, in_stream=not self._carrier)
+
+    def add_ready(self, fields: Iterable[int]) -> None:
+        """See ``InFlight``. Collectives start here, in their order with the program's own."""
+        super().add_ready(fields)
+        if not self._carrier:
+            self._admit_ready_chunks()
 
     def admit_remaining(self) -> None:
         """See ``InFlight``. The link works while later parts are encoded."""
@@ -112,6 +132,8 @@ class GradientMean(InFlight):
         indices = [chunk.index for chunk in chunks]
         for index in indices if self.spec.rules.starts_in_backward else ():
             self._record("ready", self.spec.sequence, TERMS, index)
+        for index in indices if source else ():
+            self._turns[index] = len(self._turns)
         self._round.admit(indices, cast(EarlyGradients | None, source))
 
     @property
@@ -141,11 +163,15 @@ class GradientMean(InFlight):
         notes = np.full((len(ctx.nodes), spec.note.size), -np.inf)
         notes[ctx.node] = spec.note
         misfits = buckets.is_quantized and is_out_of_range(buckets, peaks)
-        of_all = np.concatenate([[misfits], common, notes.ravel()])
+        offer = self._offer_collectives()
+        of_all = np.concatenate([[misfits], common, notes.ravel(), offer])
         yield from self._polling(
             largest_over_nodes(ctx, spec.sequence, spec.plan.stages[0], of_all)
         )
 
+        of_all, turns = np.split(of_all, [len(of_all) - len(offer)])
+        later_first = np.argsort(turns[::-1], kind="stable")
+        self._reducer.order = [] if np.inf in turns else (len(turns) - 1 - later_first).tolist()
         any_misfits, any_changed, largest, negated_least, all_notes = np.split(of_all, [1, 2, 4, 6])
         for node in buckets.others if spec.note.size else ():
             self._notes[node] = all_notes.reshape(notes.shape)[node]
@@ -155,6 +181,27 @@ class GradientMean(InFlight):
             Objection.OTHER_RMS: largest + negated_least,
         }
         return {objection for objection, numbers in found.items() if numbers.any()}
+
+    def _offer_collectives(self) -> list[float]:
+        """Return the turn at which backward has finished each cycle, or infinities as a refusal.
+
+        The wire is kept where it saves bytes: collectives pad their blocks, and send empty ones.
+        """
+        ctx, buckets, cycles = self.spec.ctx, self._buckets, self._buckets.cycles
+        if not (cycles and (device := ctx.values.device) and device.has_collectives):
+            return [math.inf] * len(cycles)
+        nodes, saved = len(ctx.nodes), self._carrier.saved_bytes if self._carrier else 0
+        terms = sum(part.nbytes for part in buckets.terms) * (nodes - 1) / nodes
+        pays = 2 * (terms - saved) >= DENSE * sum(cycle.sent_bytes for cycle in cycles)
+        reserve = ctx.values.reserve_on_device
+        if not (pays and self._reducer.prepare_collectives(buckets, ctx.rms, device, reserve)):
+            return [math.inf] * len(cycles)
+        last = len(buckets.terms) if self.ready else 0
+        return [max(self._turns.get(index, last) for index in cycle.parts) for cycle in cycles]
+
+    def _count_bytes(self, nbytes: int) -> None:
+        self._record.byte_counts.sent += nbytes
+        self._record.byte_counts.received += nbytes
 
     def _sums(self) -> Generator[Subject, None, Array]:
         """Return the table of ``Sum``, once every batch is encoded."""
@@ -187,14 +234,15 @@ class GradientMean(InFlight):
     def poll(self) -> bool:
         """See ``InFlight``."""
         if not self._is_done:
-            self._admit_ready_chunks()
+            if self._carrier:
+                self._admit_ready_chunks()
             self._advance()
         return self._is_done
 
     def _advance(self) -> None:
         round_, gather = self._round, self._gather
         round_.poll()
-        if gather is not None:
+        if gather is not None and isinstance(round_, AllReduceRound):
             while round_.written:
                 gather.release("parts", GRADIENTS, round_.written.popleft())
             if round_.done:
@@ -220,15 +268,12 @@ class GradientMean(InFlight):
     @property
     def arrived(self) -> bool:
         """See ``InFlight``."""
-        return self._is_done or (not self._round.is_writing and self._round.has_all_means)
+        return self._is_done or not (self._round.is_writing or self._round.needs_polls)
 
     @property
     def idle(self) -> bool:
         """See ``InFlight``."""
-        has_work = (
-            self._round.is_writing or self._round.awaits_gpu or (self.ready and self.ready.fields)
-        )
-        return not has_work and self._carrier.is_idle_except(self._round.unadmitted)
+        return not (self.ready and self.ready.fields) and self._round.is_idle
 
     @property
     def poll_interval(self) -> float:
@@ -242,6 +287,11 @@ class GradientMean(InFlight):
 
     def facts(self) -> Facts:
         """See ``InFlight``."""
+        if not (self._carrier and isinstance(self._round, AllReduceRound)):
+            what = (
+                f"{self.spec.where}: waits for its GPU, and for NCCL's messages between all ranks"
+            )
+            return Facts(what, tuple(self._buckets.others), self.spec.plan.number)
         stages = [one.outstanding() for one in self._carrier.exchanges]
         stages += [self._gather.outstanding()] if self._gather else []
         index, waiting = next(((i, some) for i, some in enumerate(stages) if some), (0, []))

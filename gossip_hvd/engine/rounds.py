@@ -375,7 +375,7 @@ class RoundRunner:
     def admit_ready(self, fields: Iterable[int]) -> None:
         """Let the round from backward send these fields, whose gradients are final."""
         if self.early and self.early.ready:
-            self.early.ready.fields.extend(fields)
+            self.early.add_ready(fields)
             self.progress.wake()
             self.poll()
 

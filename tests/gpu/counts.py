@@ -6,18 +6,19 @@ NODE_SIZE is 0 for machines that meet by address. After OPTION, "+bf16" gives th
 dtype. With "+skip" node 0 skips its third step, and all ranks all-reduce their loss in every step.
 "+backward" sets that timing. "+resnet50" and "+bert" take the tensors of ResNet-50 and BERT-large
 in place of GPT-2, with noise as gradients. "+checks" turns on the occasional checks of the script,
-which sample the counted step. OPTION may also name an all-reduce among which the default chooses.
+which sample the counted step. OPTION may also name an all-reduce among which the default chooses;
+with "+nccl" the default has chosen it, and gloo stands in for NCCL.
 
 GPT-2 is made SHRINK² times smaller, and with it every limit in bytes. So it has about as many
 tensors, chunks and batches as the real one, which SHRINK = 1 counts. The limits are TIMES times
 smaller again, as for a model that is so much larger. Each rank prints what its fourth step has
-needed, or in 8 bits or fewer its eighth.
+needed, in 8 bits or fewer its eighth, and with "+nccl" one in which the default samples nothing.
 
     kernels      operations of PyTorch that are neither views nor allocations, copies included,
                  and launches of the all-reduce's kernels, which are counted and not run
     waits        calls that block the host until the GPU has caught up; a poll is none
     down, up     bytes from the GPU to the host, and back
-    collective   bytes that the rank gives to its node's collectives, in so many ``calls``
+    collective   bytes that the rank gives to the host library's collectives, in so many ``calls``
     in_node      bytes that it sends to the ranks of its node by this library's own transport
     on_host      calls of the all-reduce's C loops
     messages     bytes of one message for each part of the all-reduce; ``terms``, for its own parts
@@ -39,11 +40,14 @@ from unittest import mock
 
 import torch
 import torch.distributed as dist
+from pretended_nccl import pretended_nccl
+from scripted import scripted
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import gossip_hvd
 from gossip_hvd.allreduce import buckets, host
+from gossip_hvd.anywhere.ddp.torchrun import Ranks
 from gossip_hvd.auto.candidates import ALL_REDUCES
 from gossip_hvd.buffer import device, layout
 from gossip_hvd.engine import progress
@@ -52,6 +56,7 @@ from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.device import kernel_check
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
 from gossip_hvd.torch.core.reduction import reduction
+from gossip_hvd.torch.core.step import events
 from gossip_hvd.transport.exchange import Exchange
 from gpu.gpt2 import Gpt2
 from gpu.settings import gossiping
@@ -135,6 +140,11 @@ def counted(owner, name, around):
     return mock.patch.object(owner, name, lambda *a, **k: around(function, *a, **k))
 
 
+def between_nodes(function, ranks, received, *args):
+    count(collective=received.nbytes, calls=1)
+    return function(ranks, received, *args)
+
+
 def patches(siblings, kept):
     def poll(function, self):
         with modes() if counting_now.is_set() else nullcontext():
@@ -176,6 +186,7 @@ def patches(siblings, kept):
     yield counted(LazyStream, "__call__", queue)
     yield counted(Exchange, "_post", post)
     yield from (counted(dist, name, collective) for name in ("all_reduce", "broadcast"))
+    yield from (counted(Ranks, name, between_nodes) for name in ("all_to_all", "all_gather"))
 
 
 def smaller_limits(factor):
@@ -200,11 +211,14 @@ def measure(shrink, node_size, times, option):
     model = torch.nn.parallel.DistributedDataParallel(net)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, foreach=True)
     named = {name: {"method": row.method} for name, row in ALL_REDUCES.items()}
-    how = (named | OPTIONS)[option] | ({"timing": "backward"} if "backward" in variants else {})
+    how = (named | OPTIONS).get(option, {}) | (
+        {"timing": "backward"} if "backward" in variants else {}
+    )
     if not how.keys() & {"recipe", "method"} and shrink > 1:
         how = {**how, "chunk_bytes": (1 << 22) // shrink**2 // times}
+    how, steps = ({}, 14) if "nccl" in variants else (gossiping(how), steps)
     with a_card():
-        gossip = ddp.attach(model, optimizer, node_size=node_size or None, **gossiping(how))
+        gossip = ddp.attach(model, optimizer, node_size=node_size or None, **how)
     data = torch.Generator().manual_seed(ddp.rank())
     with ExitStack() as stack:
         for patch in patches(gossip._model.engine.ctx.siblings, kept := []):
@@ -218,6 +232,8 @@ def measure(shrink, node_size, times, option):
                 with modes():  # The first sample copies its indices to the GPU.
                     gossip._model.engine.edited  # noqa: B018
                     gossip._model.engine._changes._sample_for_loads()
+                if "nccl" in variants:  # The steps of a trial wait once more, to be timed.
+                    gossip._model.tuner._rounds_to_review = 100
                 counts.clear()
                 counting_now.set()
             with modes() if counting_now.is_set() else nullcontext():
@@ -253,6 +269,12 @@ def main():
         with ExitStack() as stack:
             for patch in smaller_limits(shrink**2 * int(times)):
                 stack.enter_context(patch)
+            if option.endswith("+nccl"):
+                ddp.init(node_size=int(node_size))
+                stack.enter_context(pretended_nccl())
+                # Kernels that are only counted leave the replicas apart.
+                stack.enter_context(mock.patch.object(events, "repair_replicas"))
+                stack.enter_context(scripted({0: option.split("+")[0]}))
             found = measure(shrink, int(node_size), int(times), option)
         sys.stdout.write(json.dumps({"case": case, "rank": ddp.rank(), **found}) + "\n")
     ddp.shutdown()

@@ -160,6 +160,7 @@ def attach(
     # A gradient that only some ranks compute begins its reduction at different points of backward.
     if unused and any(isinstance(one, torch.nn.SyncBatchNorm) for one in whole.modules()):
         gossip._training.reduction.beside_collectives = True
+        gossip._model.host.collectives = None
     if current.own_job:
         gossip._check_data([p for _, p in named], optimizer)
         gossip._check_start(first)

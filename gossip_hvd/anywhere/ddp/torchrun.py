@@ -18,6 +18,7 @@ import threading
 import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -35,6 +36,7 @@ from gossip_hvd.settings import setting
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.core.groups.subgroups import in_default_group, inherited_timeout
 from gossip_hvd.torch.core.operations import compat
+from gossip_hvd.torch.core.reduction.shards import Shards
 from gossip_hvd.transport import interfaces
 
 dist: Any = torch.distributed  # Its names and signatures differ between versions.
@@ -180,6 +182,14 @@ class Ranks(NamedTuple):
     def size(self) -> int:
         return len(self.ranks)
 
+    def all_to_all(self, received: torch.Tensor, sent: torch.Tensor, sizes: list[int]) -> Any:
+        """See ``allreduce.gpu_collectives.Collectives``."""
+        return dist.all_to_all_single(received, sent, sizes, sizes, self.group, async_op=True)
+
+    def all_gather(self, whole: torch.Tensor, own: torch.Tensor) -> Any:
+        """See ``allreduce.gpu_collectives.Collectives``."""
+        return compat.all_gather_flat(whole, own, self.group)
+
 
 def own_set(sets: Iterable[Sequence[int]], *, for_cpu: bool = True) -> Ranks | None:
     """Make a process group of each set; returns this rank's, unless it is alone. All must call.
@@ -209,6 +219,19 @@ def set_of_all_ranks(*, for_cpu: bool, is_first: bool) -> Ranks | None:
 
 Handle = tuple[Any, Callable[[], Any]]
 """The work of ``torch.distributed``, and what gives the result after it."""
+
+
+class _Works(NamedTuple):
+    """Several works of ``torch.distributed`` as one."""
+
+    works: list[Any]
+
+    def is_completed(self) -> bool:
+        return all(work.is_completed() for work in self.works)
+
+    def wait(self) -> None:
+        for work in self.works:
+            work.wait()
 
 
 def _joined(views: Sequence[torch.Tensor], divisor: int) -> torch.Tensor:
@@ -267,6 +290,34 @@ class Backend:
 
         kind = dist.ReduceOp.MAX if op == self.Max else dist.ReduceOp.SUM
         return dist.all_reduce(flat, kind, process_set.group, async_op=True), finish
+
+    def reduce_scatter_async_(
+        self,
+        tensors: Sequence[torch.Tensor],
+        shards: Sequence[Shards],
+        op: str,
+        process_set: Ranks,
+        **_: object,
+    ) -> Handle:
+        """Reduce each run of values on its rank alone; the others keep what they have there."""
+        runs = (
+            (place, view)
+            for tensor, cuts in zip(tensors, shards, strict=True)
+            for (_, place), view in zip(
+                cuts, torch.split(tensor.view(-1), [size for size, _ in cuts]), strict=True
+            )
+        )
+        works, targets, results = [], list[torch.Tensor](), list[torch.Tensor]()
+        for place, of_rank in itertools.groupby(runs, key=itemgetter(0)):
+            views, root = [view for _, view in of_rank], process_set.ranks[place]
+            flat = torch.cat(views)
+            if op == self.Average:
+                flat.div_(process_set.size())
+            works.append(dist.reduce(flat, root, group=process_set.group, async_op=True))
+            if root == dist.get_rank():
+                targets += views
+                results += torch.split(flat, [*map(torch.numel, views)])
+        return _Works(works), lambda: compat.copy_all(targets, results)
 
     def broadcast_async_(
         self, tensor: torch.Tensor, root_rank: int, process_set: Ranks, **_: object

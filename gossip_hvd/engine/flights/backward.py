@@ -110,15 +110,22 @@ class ReadyChunks:
         chunks: those that this rank sends.
         source: knows the gradients.
         budget: bytes of the fields that may be sent during backward.
+        in_stream: whether a GPU's stream waits for the gradients, so that the host need not.
 
     Attributes:
         fields: those that are ready and have not been looked at; any thread may add to them.
     """
 
     def __init__(
-        self, layout: Layout, chunks: Iterable[Chunk], source: Source, budget: float
+        self,
+        layout: Layout,
+        chunks: Iterable[Chunk],
+        source: Source,
+        budget: float,
+        *,
+        in_stream: bool = False,
     ) -> None:
-        self.source, self.fields = source, deque[int]()
+        self.source, self.fields, self._in_stream = source, deque[int](), in_stream
         self._layout, self._budget = layout, budget
         self._chunks_of: dict[int, tuple[Chunk, ...]] = {}
         self._missing: dict[int, int] = {}
@@ -133,7 +140,7 @@ class ReadyChunks:
         """Yield the chunks that have become complete, about ``nbytes`` at a time."""
         batch: list[Chunk] = []
         room = nbytes
-        while self.fields and self.source.is_averaged(self.fields[0]):
+        while self.fields and (self._in_stream or self.source.is_averaged(self.fields[0])):
             field = self.fields.popleft()
             chunks = self._chunks_of.pop(field, None)
             if not (chunks and self.source.accepts(field)):

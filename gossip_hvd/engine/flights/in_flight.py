@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import cast
 
 from gossip_hvd.buffer.layout import Chunk, ChunkGrid
@@ -99,6 +99,11 @@ class InFlight(ABC):
     @abstractmethod
     def _advance(self) -> None:
         """Poll all that has been admitted once."""
+
+    def add_ready(self, fields: Iterable[int]) -> None:
+        """Let ``poll`` admit the chunks of these fields, whose gradients are final."""
+        if self.ready:
+            self.ready.fields.extend(fields)
 
     def await_gradients(self) -> None:
         """Wait until a GPU has computed the backward pass that has returned on the host."""

@@ -11,7 +11,7 @@ from gpu.gpt2 import Gpt2
 from installed import needs
 from launch import ROOT, launch
 
-from gossip_hvd.auto.candidates import ALL_REDUCES, EXACT
+from gossip_hvd.auto.candidates import ALL_REDUCES, EXACT, FIVE_LEVELS, HOST
 
 pytestmark = [
     pytest.mark.slow,
@@ -25,7 +25,10 @@ SHRINK = 16
 @pytest.mark.extended(except_rows="2")
 @pytest.mark.parametrize("nodes", [2, 8])
 def test_each_of_our_all_reduces_stays_within_its_budget(nodes):
-    cases = [f"1:1:{name}" for name in ALL_REDUCES]
+    cases = [f"1:1:{name}" for name in ALL_REDUCES] + [
+        f"1:1:{FIVE_LEVELS}+nccl",
+        f"1:1:{HOST}+nccl",
+    ]
     program, environ = ROOT / "tests" / "gpu" / "counts.py", {"GLOO_SOCKET_IFNAME": "lo"}
     done = launch(
         program, nodes, f"{SHRINK}", *cases, launcher="torchrun", limit=300, environ=environ
@@ -41,6 +44,10 @@ def test_each_of_our_all_reduces_stays_within_its_budget(nodes):
         assert rank["waits"] <= 1, rank
         assert rank["on_host"] == 0, rank
         assert rank["kept"] <= model + 300e6 / SHRINK**2, rank
+        if name.endswith("+nccl"):  # No message crosses PCIe to the host.
+            assert rank["calls"] > 0, rank
+            assert rank["down"] + rank["up"] <= tables, rank
+            continue
         bits = 32 if name == EXACT else ALL_REDUCES[name].method.bits_per_value
         assert rank["messages"] <= 1.01 * model * bits / 32 + sum(vectors), rank
         assert 0 < rank["down"] <= rank["messages"] + tables, rank

@@ -17,6 +17,8 @@ from typing import Any, NamedTuple, TypeVar, cast
 import numpy as np
 import torch
 
+from gossip_hvd.adapter.host_reduction import HostReduction
+from gossip_hvd.allreduce.stages import CopyingStages
 from gossip_hvd.buffer import device
 from gossip_hvd.buffer.device import (
     Chunks,
@@ -133,12 +135,14 @@ class DeviceMemory(TorchMemory, Device):
 
     Attributes:
         fallback: runs what prepares or decodes messages, which may find the GPU full.
+        host: has the host library's collectives on all ranks, if they may be used.
     """
 
     def __init__(self, streams: Streams, node: NodeGroup | None, *model: Any) -> None:
         self.streams, self._device, self._node = streams, streams.device, node
         self.can_broadcast = node is not None and supports_device(self._device)
         self.fallback = HostFallback(self._device)
+        self.host = HostReduction()
         self._unsaved: list[Event] = []
         self._reduced_versions: list[int] | None = None
         self._quantizers: dict[tuple[Any, str], Quantizer | None] = {}
@@ -192,6 +196,20 @@ class DeviceMemory(TorchMemory, Device):
 
         return self.fallback.run(lambda: GpuStages(buckets, masses, rms, self), lambda: None)
 
+    @property
+    def has_collectives(self) -> bool:
+        """See ``Device.has_collectives``."""
+        return self.host.collectives is not None
+
+    def collective_stages(self, stages: Any) -> Any:
+        """See ``Device.collective_stages``."""
+        if isinstance(stages, CopyingStages):
+            return None
+        from gossip_hvd.allreduce.gpu_collectives import CollectiveStages  # It imports Triton.
+
+        make = partial(CollectiveStages, stages, self.host.collectives)
+        return self.fallback.run(make, lambda: None)
+
     def to_device(self, array: Array) -> torch.Tensor:
         """See ``allreduce.gpu.Gpu``."""
         with torch.inference_mode(False):
@@ -204,11 +222,15 @@ class DeviceMemory(TorchMemory, Device):
 
     def gradients_aside(self, fields: Sequence[int]) -> list[torch.Tensor]:
         """See ``allreduce.gpu.Gpu``."""
-        if not _in_background():
-            self.streams.follow()
+        self.follow()
         staged, parameters = self._staged[GRADIENTS], self._parameters
         found = (staged.get(i, self._tensor(GRADIENTS, parameters[i])) for i in fields)
         return cast(list[torch.Tensor], [*found])
+
+    def follow(self) -> None:
+        """See ``allreduce.gpu.Gpu``."""
+        if not _in_background():
+            self.streams.follow()
 
     def join(self) -> None:
         """See ``allreduce.gpu.Gpu``."""
@@ -288,8 +310,7 @@ class DeviceMemory(TorchMemory, Device):
     def for_aside(self, called: Event) -> Callable[[], Any]:
         """See ``Device.for_aside``."""
         self._unsaved.remove(called)  # A wait would need its result.
-        if not _in_background():
-            self.streams.follow()
+        self.follow()
         return lambda: self._share(called.take())
 
     def fetch_early(self, values: Callable[[], Any], outs: Sequence[Array]) -> Event:

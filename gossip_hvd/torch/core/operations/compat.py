@@ -60,6 +60,12 @@ def itemsize(dtype: torch.dtype) -> int:
     return torch.empty(0, dtype=dtype, device="cpu").element_size()
 
 
+def all_gather_flat(whole: torch.Tensor, own: torch.Tensor, group: Any) -> Any:
+    """Begin an all-gather of ``torch.distributed`` into one tensor, and return its work."""
+    name = "all_gather_single" if VERSION >= (2, 13) else "all_gather_into_tensor"
+    return getattr(torch.distributed, name)(whole, own, group, async_op=True)
+
+
 def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
     """Copy each source into its target; from PyTorch 2.1 on a GPU needs few kernels for all."""
     if VERSION >= (2, 1) and targets:

@@ -39,6 +39,10 @@ def connect_host(
         added = sum(map(size_of, filter(is_widened, parameters)))
         widening = 1 + added / max(1, sum(map(size_of, parameters)))
         model.host.connect(ranks, offers_fp16=offers_fp16, widening=widening)
+        # Horovod's all-to-all waits for the program's stream, so it could not overlap backward.
+        is_offered = hasattr(ranks.process_set, "all_to_all") and devices_of(parameters).gpus
+        if is_offered and max(current.cluster.node_sizes) == 1:
+            model.host.collectives = ranks.process_set
     everyone = horovod.global_process_set if model.delegated else model.host.all_ranks
     node = None if model.delegated else current.process_sets["torch"]
     for process_set, tensors in (
@@ -49,6 +53,8 @@ def connect_host(
         if process_set is not None and devices_of(tensors).gpus:
             with starting_nccl(current, world=process_set is everyone) as facts:
                 start_nccl(tensors, process_set, f"{model.key}.start", facts)
+                if process_set is model.host.collectives:
+                    _start_all_to_all(parameters, process_set, facts)
 
 
 def start_nccl(tensors: Sequence[torch.Tensor], process_set: Any, name: str, facts: Facts) -> None:
@@ -70,6 +76,18 @@ def start_nccl(tensors: Sequence[torch.Tensor], process_set: Any, name: str, fac
         with waiting(facts):  # ``torch.distributed`` connects before it returns a handle.
             handle = begin(zeros, name=f"{name}.{i}", process_set=process_set)
         watched(handle, lambda: facts)
+
+
+def _start_all_to_all(tensors: Sequence[torch.Tensor], process_set: Any, facts: Facts) -> None:
+    """Let NCCL connect every pair of ranks, as ``start_nccl`` does its rings."""
+    ranks, device = process_set.size(), tensors[0].device
+    for length in probe_sizes(sum(map(size_of, tensors))):
+        block = length // ranks + 1
+        sent, received = torch.zeros(2, ranks * block, dtype=torch.uint8, device=device)
+        with waiting(facts):
+            process_set.all_to_all(received, sent, [block] * ranks).wait()
+            work = process_set.all_gather(received, sent[:block])
+        watched((work, lambda: None), lambda: facts)
 
 
 def is_widened(tensor: torch.Tensor) -> bool:

@@ -54,6 +54,7 @@ from gossip_hvd.torch.core.reduction.gradients import (
 )
 from gossip_hvd.torch.core.reduction.host_library import HostWait, devices_of, is_wider_than_fp16
 from gossip_hvd.torch.core.reduction.reducers import Reducers, ReductionOptions
+from gossip_hvd.torch.core.reduction.shards import Shards, can_scatter, shards_in
 
 NATIVE = {torch.float16, torch.float32, torch.float64}
 PAUSED = sys.maxsize
@@ -68,6 +69,10 @@ class Listener(Protocol):
 
     def begins(self) -> None:
         """A backward pass begins that ends with a reduction."""
+
+    @property
+    def keeps_layout(self) -> bool:
+        """Whether the next round has the parameters of the last one."""
 
     def spans_all_ranks(self) -> None:
         """The host library will average the gradients of the pass that begins."""
@@ -128,6 +133,7 @@ class NodeReduction:
         self.options, self._reducers = options, reducers
         self._process_set = reducers.process_set  # of the present reduction
         self._host: HostAllReduce | None = None  # by which that spans all ranks
+        self._shards: dict[str, Shards] = {}  # if it is a reduce-scatter
         self._host_wait, self._following = HostWait(), False
         self._arguments, self._sums = options.arithmetic, options.op == hvd.Sum
         self._has_own_compressor = (
@@ -143,6 +149,7 @@ class NodeReduction:
         self._listener = weakref.ref(listener)  # it keeps this
         self._use(bundles_of(named, options.groups, self._bundle_bytes(named), reducers.cuts))
         self._unhooked = [p for _, p in named]
+        self._may_scatter = can_scatter(self._unhooked) and self._process_set is not None
         self.hooked: dict[int, Any] = {}
         self.weighing: dict[int, Any] = {}
         self._done_passes, self._in_hook = 0, threading.Lock()
@@ -182,8 +189,11 @@ class NodeReduction:
         if (host is None) != (before is None):
             self._bundle_again()
             self.forget_kinds()
-        if host and (listener := self._listener()) is not None:
+        listener, self._shards = self._listener(), {}
+        if host and listener is not None:
             listener.spans_all_ranks()
+        elif self._may_scatter and listener is not None and listener.keeps_layout:
+            self._shards = self._reducers.shards()
 
     def _bundle_again(self) -> None:
         """Cut bundles for the present ranks; nodes of other sizes have had other ones."""
@@ -526,7 +536,7 @@ class NodeReduction:
         dropped = [p for p in members if p.grad is None]
         # Other nodes may have replaced none.
         before = self._host, self._process_set
-        self._host, self._process_set = None, self._reducers.process_set
+        self._host, self._process_set, self._shards = None, self._reducers.process_set, {}
         try:
             self._launch_rest(but=set())
             for launched in self._taken():
@@ -648,6 +658,8 @@ class NodeReduction:
         # With version counters of their own, so that only the program's writes count as changes.
         tensors = [tensor.data for tensor, _ in prepared]
         how = {**self._arguments, "process_set": ranks}
+        if self._shards and (shards := shards_in(self._shards, members, tensors)):
+            return hvd.reduce_scatter_async_(tensors, shards, **how)
         if len(tensors) == 1:
             return hvd.allreduce_async_(tensors[0], name=name, **how)
         return hvd.grouped_allreduce_async_(tensors, name=name, **how)

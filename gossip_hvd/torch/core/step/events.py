@@ -142,6 +142,11 @@ class Training:
             parameters.notice_load()  # Later it would discard the round that begins now.
             self._early.begin()
 
+    @property
+    def keeps_layout(self) -> bool:
+        """Whether the next round has the parameters of the last one."""
+        return not (self.parameters.resting or self.parameters.changed)
+
     def spans_all_ranks(self) -> None:
         """The host library will average the gradients of the pass that begins."""
         self._checked.spans_all_ranks()
