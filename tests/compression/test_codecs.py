@@ -211,10 +211,13 @@ def test_cutting_large_tensors_for_the_pipeline_changes_no_bit(name, dtype, monk
         end = start + field.nbytes
         rows[:, end // itemsize : -(-end // 64) * 64 // itemsize] = 0
 
-    pair = Cluster.grouped(2, 1)  # The parts of more nodes would get other owners.
+    pair = Cluster.grouped(2, 1)
 
     def mean(largest):
-        monkeypatch.setattr("gossip_hvd.allreduce.buckets.part_bytes", lambda _: largest)
+        def unstriped(layout, nodes, ranges, quantized):  # Stripes would change the owners.
+            return layout.part_grid(nodes, ranges, 1 << 18, largest, quantized=quantized)
+
+        monkeypatch.setattr("gossip_hvd.allreduce.buckets.cut_into_parts", unstriped)
         simulation = Simulation(pair, method_of(name), layout, timing="backward")
         simulation.train(lambda node, _: rows[node], lambda arrays: None)
         return len(simulation.engines[0].ctx.all_reducer.stages.batches), simulation.nodes(
