@@ -1,7 +1,7 @@
 """Whole runs of Keras's ``fit`` that name no method, against Horovod in fp16.
 
-``fit`` merges by itself, so the default may gossip. The links have the proportions of
-``slow_link``. Horovod's long runs are its short ones, continued with the time of their later steps.
+The links have the proportions of ``slow_link``. Horovod's long runs are its short ones, continued
+with the time of their later steps.
 """
 
 from __future__ import annotations

@@ -14,7 +14,6 @@ from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.auto.candidates import ExchangeConfig, HostLibrary
 from gossip_hvd.auto.evidence import EvidenceRecord
-from gossip_hvd.auto.gossip_permit import GossipPermit
 from gossip_hvd.auto.messages import METHOD_AUTO, RECIPE_AUTO, THE_JOB
 from gossip_hvd.auto.model_group import JobTuners
 from gossip_hvd.auto.ratio_tuner import RatioTuner
@@ -66,7 +65,6 @@ class EngineFactory:
     Attributes:
         facts: what is known of the optimizer by now.
         evidence: what limits the choice of ``method="auto"`` in all these engines.
-        permit: without which the default does not gossip.
     """
 
     def __init__(
@@ -86,7 +84,6 @@ class EngineFactory:
         self._number = next(_numbers)
         self._new_engine = current.add_model(method, options.nan_policy)
         self.facts, self.evidence = OptimizerFacts(), EvidenceRecord()
-        self.permit = GossipPermit()
         self._tuners: weakref.WeakSet[Tuner] = weakref.WeakSet()
         self._savings = Savings()
         if options.is_auto_method:
@@ -107,9 +104,6 @@ class EngineFactory:
 
     def _why_no_merge(self) -> str:
         return self.facts.why_no_merge()
-
-    def _why_barred(self) -> str:
-        return self.permit.refusal if self._options.needs_permit else ""
 
     @property
     def batch_bytes(self) -> int:
@@ -198,7 +192,6 @@ class EngineFactory:
             _typed(options, asked),
             times_peers=options.is_auto_recipe,
             why_no_merge=self._why_no_merge,
-            why_barred=self._why_barred,
             gossip_overlaps=support.overlaps or not options.is_auto_method,
             host=support.host,
             number=self._number,

@@ -552,21 +552,6 @@ class Model:
         self.engine.replicas.suspect()
         self.session.replicas.mark_equal()
 
-    def begin_merging_loop(self, reader: str) -> None:
-        """Begin a loop that merges wherever the script can look; see ``GossipPermit``."""
-        self.factory.permit.open(reader, self.counters[0])
-
-    def note_merge(self) -> None:
-        """Note that this loop needs one model now."""
-        self.factory.permit.note_merge(self.counters[0])
-
-    def end_merging_loop(self) -> None:
-        """Let the default all-reduce again, after the loop's last merge; all ranks must call."""
-        self.factory.permit.close()
-        if self.options.limit and not self.method.needs.replicated:
-            self.drain()
-            self.tuner.end_gossip()
-
     def meet_new_nodes(self) -> None:
         """Begin to train with nodes that have just joined; all ranks must call, at a commit."""
         self.run(self.engine.membership.average_with_new_nodes())

@@ -11,7 +11,6 @@ from typing import Any, Literal, TypeVar
 from gossip_hvd import messages
 from gossip_hvd.advice import name_of
 from gossip_hvd.auto.candidates import open_options
-from gossip_hvd.auto.gossip_permit import may_get_permit
 from gossip_hvd.auto.steps_needed import DRIFT_CORRECTION_PAYS
 from gossip_hvd.buffer.blocks import BLOCKS, DefaultSegments, Segments
 from gossip_hvd.buffer.layout import require_aligned
@@ -134,7 +133,6 @@ class EngineOptions:
         auto_segments: whether that recipe may give all segments one peer; no option either.
         is_auto_method: whether the job chooses its method.
         limit: what limits that choice: ``DEFAULT`` forbids gossip, and ``BASELINE`` any change.
-        needs_permit: whether the default may gossip all the same; see ``gossip_permit.py``.
         given: which of ``timing``, ``wire_dtype`` and ``segments`` the program gives, for advice.
     """
 
@@ -156,12 +154,11 @@ class EngineOptions:
     given: tuple[str, ...] = field(default=(), compare=False, metadata={"derived": True})
     is_auto_method: bool = field(default=False, metadata={"derived": True})
     limit: str = field(default="", metadata={"derived": True})
-    needs_permit: bool = field(default=False, metadata={"derived": True})
 
     @property
     def forbids_gossip(self) -> bool:
-        """Whether the job chooses among all-reduces only, wherever its steps are taken."""
-        return bool(self.limit) and not self.needs_permit
+        """Whether the job chooses among all-reduces only."""
+        return bool(self.limit)
 
     @classmethod
     def names(cls) -> list[str]:
@@ -285,9 +282,7 @@ def choose(
     common = EngineOptions.take(options)
     if is_auto:
         common = _for_auto_method(common, options)
-        if named == DEFAULT and common.lr_correction and may_get_permit():
-            common = replace(common, limit=DEFAULT, needs_permit=True)
-        elif named != AUTO:
+        if named != AUTO:
             common = replace(common, limit=str(named), drift_correction=False)
         named, recipe = Crossover.name, AUTO
     chosen = method_of(named, EngineOptions.names(), **options)

@@ -12,7 +12,6 @@ agreed on. The engine knows a tuner only as its base class, ``engine/fixed_optio
     step_times/                   the step of each candidate: measured, or else predicted
     sampling/, guards/            look at the steps, for what forbids gossip or few bits
     findings.py, evidence.py      what they have found
-    gossip_permit.py              where a script without a method may gossip
     ratio_policy.py, ratio_tuner.py   ``compression_ratio="auto"``
     last_resort.py                when a trainer takes the sparse recipe
     forecast.py                   the same policy on predicted steps, for ``plan`` and notices

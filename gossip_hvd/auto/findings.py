@@ -16,7 +16,6 @@ QUANTIZATION_ERROR = "quantization error"
 WEIGHT_EDITS, CLIPPING = "weight edits", "clipping"
 """The topics of findings that the script changes weights or gradients as gossip cannot follow."""
 
-VANISHING_GRADIENTS = "vanishing gradients"
 """The topic of the finding that the loss falls without a floor, which gossip cannot follow."""
 
 SHUFFLED_DATA = "shuffled data"

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
-from gossip_hvd.auto.candidates import EXACT, FIVE_LEVELS, LOSSY, ExchangeConfig
+from gossip_hvd.auto.candidates import EXACT, LOSSY, ExchangeConfig
 from gossip_hvd.auto.evidence import Evidence
 from gossip_hvd.auto.probing import rounds_between_probes
 from gossip_hvd.auto.rule import BRIEF, TOLERANCE, is_notable, select
@@ -298,9 +298,7 @@ def _obey_evidence(state: PolicyState, review: Review, estimates: Estimates) -> 
 
 def _is_allowed(config: ExchangeConfig, review: Review) -> bool:
     if review.job.chooses_method and config.is_gossip:
-        # Five levels fit once the batches' noise limits the loss, and so does gossip's error.
-        is_too_early = review.job.is_default and FIVE_LEVELS in review.evidence.unproven
-        return not (review.evidence.forbids_gossip or is_too_early)
+        return not review.evidence.forbids_gossip
     return config.method not in review.evidence.ruled_out | review.evidence.unproven
 
 

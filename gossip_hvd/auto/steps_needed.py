@@ -72,13 +72,10 @@ DRIFT_CORRECTION_PAYS = 8
 """From so many nodes on, that option saves a tenth of the steps or more in the mean over tasks,
 which is about what it adds to a step that the processor limits."""
 
-GOSSIP_BY_DEFAULT = range(4, 9)
-"""The numbers of nodes on which ``benchmarks.kinds`` shows Horovod's loss after equally many steps
-of gossip. Only there may the default choose it."""
-
 LONG_RUN_STEPS = {4: 1.11, 8: 1.08, 16: 1.22}
-"""The multiples of corrected gossip in the worst kinds of job with noise, in that study's runs of
-1,500 steps. The tables above are from runs of up to 200, in which gossip is still catching up."""
+"""The multiples of corrected gossip in the worst kinds of job with noise, in the runs of
+1,500 steps of ``benchmarks.kinds``. The tables above are from runs of up to 200, in which gossip is
+still catching up."""
 
 FEWEST_MEASURED, MOST_MEASURED = 4, 64
 """The smallest and the largest number of nodes in these studies."""

@@ -36,7 +36,7 @@ from gossip_hvd.auto.candidates import (
 )
 from gossip_hvd.auto.evidence import Evidence, EvidenceRecord
 from gossip_hvd.auto.findings import Finding
-from gossip_hvd.auto.messages import METHOD_AUTO, THE_JOB, MeasuredChoice
+from gossip_hvd.auto.messages import METHOD_AUTO, MeasuredChoice
 from gossip_hvd.auto.model_group import JobTuners
 from gossip_hvd.auto.policy import TRIAL, PolicyState, Review
 from gossip_hvd.auto.probing import FEW_BYTES
@@ -91,7 +91,6 @@ class AutoOptions(NamedTuple):
         host: returns the library that can average over all ranks, or None.
         number: of the model; equal on all ranks, and different for the job's successive models.
         savings: the model's account of its choices; by default a new one.
-        why_barred: returns why a job without a method must not gossip now; empty if it may.
     """
 
     method: Method
@@ -104,7 +103,6 @@ class AutoOptions(NamedTuple):
     host: Callable[[], HostLibrary | None] = lambda: None
     number: int = 0
     savings: Savings | None = None
-    why_barred: Callable[[], str] = str
 
 
 class _Ballot(NamedTuple):
@@ -254,7 +252,6 @@ class Tuner(FixedOptions):
             latency=stages * link.round_trip / 2 if link.credit else 0.0,
             nodes=len(ctx.nodes),
             optimizer=self.optimizer,
-            is_default=auto is not None and auto.typed == THE_JOB,
             chooses_method=self._chooses_method,
             gossip_overlaps=auto is None or auto.gossip_overlaps,
             compresses=ctx.fp16,
@@ -524,8 +521,6 @@ class Tuner(FixedOptions):
             assert one._auto is not None
             if cause := not one.evidence.known.forbids_gossip and one._auto.why_no_merge():
                 one.evidence.forbid_gossip(cause)
-            if cause := not one.evidence.known.forbids_gossip and one._auto.why_barred():
-                one.evidence.bar_gossip(cause)
             if one.evidence.known.forbids_gossip:
                 record.forbid_gossip(one.evidence.against_gossip)
             record.rule_out(one.evidence.known.ruled_out, one.evidence.against_bits)

@@ -1,6 +1,7 @@
-"""Trainers that name no method on a slow link: they gossip unless a callback may read weights."""
+"""Trainers on a slow link: they gossip with ``method="auto"``, and never by default."""
 
 import sys
+from itertools import product
 from unittest import mock
 
 import lightning.pytorch as pl
@@ -8,7 +9,6 @@ import torch
 import transformers
 from slow_link import slow_link
 
-from gossip_hvd.auto import gossip_permit
 from gossip_hvd.engine.rounds import RoundRunner
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
@@ -49,17 +49,7 @@ class Net(pl.LightningModule):
         return torch.optim.Adam(self.parameters(), 1e-4)
 
 
-class ReadsInLightning(pl.Callback):
-    def on_train_batch_end(self, *_):
-        pass
-
-
-class ReadsInTransformers(transformers.TrainerCallback):
-    def on_step_end(self, *_, **__):
-        pass
-
-
-def hugging_face(model, *, reads):
+def hugging_face(model, **options):
     arguments = transformers.TrainingArguments(
         sys.argv[1],
         use_cpu=True,
@@ -71,22 +61,20 @@ def hugging_face(model, *, reads):
         report_to=[],
         disable_tqdm=True,
     )
-    data, callbacks = [{"labels": row} for row in ROWS], [ReadsInTransformers()] * reads
-    trainer = transformers.Trainer(
-        model, arguments, train_dataset=data, eval_dataset=data[:16], callbacks=callbacks
-    )
-    attach(trainer).train()
+    data = [{"labels": row} for row in ROWS]
+    trainer = transformers.Trainer(model, arguments, train_dataset=data, eval_dataset=data[:16])
+    attach(trainer, **options).train()
     return trainer.optimizer.optimizer
 
 
-def lightning(model, *, reads):
+def lightning(model, **options):
     trainer = pl.Trainer(
         accelerator="cpu",
         strategy="ddp",
         devices=2,
         max_steps=STEPS,
         val_check_interval=EVERY,
-        callbacks=[GossipCallback(), *[ReadsInLightning()] * reads],
+        callbacks=[GossipCallback(**options)],
         logger=False,
         default_root_dir=sys.argv[1],
         enable_progress_bar=False,
@@ -95,16 +83,11 @@ def lightning(model, *, reads):
     return trainer.optimizers[0]
 
 
-with (
-    slow_link(1.0, 12.0),
-    mock.patch.object(gossip_permit, "GOSSIP_BY_DEFAULT", [2]),
-    mock.patch.object(RoundRunner, "run", noting),
-):
-    for train, reads in [(one, reads) for one in (hugging_face, lightning) for reads in (0, 1)]:
+with slow_link(1.0, 12.0), mock.patch.object(RoundRunner, "run", noting):
+    for train, options in product((hugging_face, lightning), ({}, {"method": "auto"})):
         methods.clear()
-        gossip = train(net := Net(), reads=reads).gossip
-        assert ("crossover" in methods) != reads, (train, reads, methods[-1])
-        assert gossip.method.needs.replicated
+        gossip = train(net := Net(), **options).gossip
+        assert ("crossover" in methods) == bool(options), (train, options, methods[-1])
         first, second = gather_values(session.current().world, [*validated, digest(net)], "test")
         assert first == second
         gossip.close()

@@ -21,7 +21,6 @@ from gossip_hvd.auto.guards.habits import BentGradients, WeightEdits
 from gossip_hvd.auto.guards.quantization_error import QuantizationError
 from gossip_hvd.auto.guards.rare_rows import RareRows
 from gossip_hvd.auto.guards.shared_updates import SharedUpdates
-from gossip_hvd.auto.guards.vanishing_gradients import VanishingGradients
 from gossip_hvd.auto.sampling.check import Check
 from gossip_hvd.auto.sampling.gathering import SampleGatherer
 from gossip_hvd.auto.sampling.sampler import StepSampler
@@ -36,7 +35,6 @@ CHECKS: tuple[type[Check], ...] = (
     WeightEdits,
     BentGradients,
     DataSkew,
-    VanishingGradients,
     ShortSteps,
     RareRows,
     QuantizationError,

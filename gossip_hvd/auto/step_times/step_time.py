@@ -72,7 +72,6 @@ class StepModel(NamedTuple):
         nodes: how many train together.
         optimizer: its kind.
         chooses_method: whether the job has ``method="auto"``.
-        is_default: whether the script has named no method, and so adds no steps.
         gossip_overlaps: whether gossip can send during backward, as an all-reduce can.
         compresses: whether the script asks for its gradients to travel in fp16.
         drift_correction: the rules that the job's gossip has.
@@ -93,7 +92,6 @@ class StepModel(NamedTuple):
     gossip_overlaps: bool = True
     compresses: bool = False
     drift_correction: DriftCorrection = DriftCorrection()
-    is_default: bool = False
     host_widening: float = 1.0
 
     def step(self, config: ExchangeConfig) -> float:

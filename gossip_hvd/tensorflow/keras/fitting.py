@@ -88,7 +88,7 @@ def surround_callbacks(container: Any, *args: Any, **kwargs: Any) -> None:
         first, last = [progress, job.first], [job.last]
         fit.cleanup.callback(job.end)
     resumes = bool(first)
-    if merging := _merging_callback(container, fit, is_in_step=resumes or _is_elastic(given)):
+    if merging := _merging_callback(container, is_in_step=resumes or _is_elastic(given)):
         first += [] if merging in given else [merging]
         last.append(MergeAgain(merging))
     if not (first or last):
@@ -105,15 +105,13 @@ def surround_callbacks(container: Any, *args: Any, **kwargs: Any) -> None:
         container._async_train = False
 
 
-def _merging_callback(container: Any, fit: _Fit, *, is_in_step: bool) -> Any:
+def _merging_callback(container: Any, *, is_in_step: bool) -> Any:
     """Return the script's callback that says when to merge, or a new one; None if none merges."""
     ours = (one for one in container.callbacks if isinstance(one, GossipCallback))
     if told := [one for one in ours if one.merge != "auto"]:
         merging = [one for one in told if one.merge is not None]
         return merging[-1] if merging and not session.current().roster.stays_alone else None
     trainings = gossiping_in(container.model)
-    for training in trainings:
-        fit.cleanup.callback(training.model.factory.permit.close)
     return FitMerges(trainings, container, is_in_step=is_in_step) if trainings else None
 
 

@@ -22,7 +22,6 @@ from gossip_hvd.adapter.options import (
 )
 from gossip_hvd.adapter.variables.front import training_of
 from gossip_hvd.adapter.variables.training import Wrapping
-from gossip_hvd.auto.gossip_permit import for_merging_loop
 from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
@@ -172,8 +171,7 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
             "groups": groups,
         }
     )
-    with for_merging_loop():
-        chosen, engine, start = choose(method, options, segments=segments)
+    chosen, engine, start = choose(method, options, segments=segments)
     facts = examine(optimizer, chosen, engine)
     chosen = fitted(chosen, optimizer, facts)
     engine = facts.fit_options(engine, chosen)

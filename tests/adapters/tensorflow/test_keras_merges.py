@@ -1,4 +1,4 @@
-"""``fit`` merges by itself, so a script that names no method may gossip in it."""
+"""``fit`` merges by itself, if the script has asked for gossip."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from warned import warned
 from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
-from gossip_hvd.auto import gossip_permit
 from gossip_hvd.engine.rounds import RoundRunner
 
 pytestmark = [pytest.mark.default_method, pytest.mark.oldest]
@@ -66,11 +65,7 @@ def gossip_pays():
         methods.append(rounds.method.name)
         return run(rounds, *arguments, **more)
 
-    with (
-        slow_link(1.0, 12.0) as told,
-        mock.patch.object(gossip_permit, "GOSSIP_BY_DEFAULT", [2]),
-        mock.patch.object(RoundRunner, "run", noting),
-    ):
+    with slow_link(1.0, 12.0) as told, mock.patch.object(RoundRunner, "run", noting):
         yield methods, told
 
 
@@ -134,55 +129,11 @@ def test_a_moving_average_of_the_weights_is_merged_too(me: Rank) -> None:
 
 
 @on_ranks(BOTH)
-def test_the_default_gossips_in_fit_and_nowhere_else(me: Rank) -> None:
-    with gossip_pays() as (methods, _), warned(me):
-        run = Training(me, keras.optimizers.Adam(1e-4))
-        recorder, seen = run.recording("on_epoch_end")
-        run.fit(gossip_permit.FEWEST_ROUNDS, epochs=2, callbacks=[recorder])
-        assert methods[-1] == "crossover"
+def test_the_default_keeps_one_model_where_method_auto_gossips(me: Rank) -> None:
+    for options in ({}, {"method": "auto"}):
+        with gossip_pays() as (methods, _), warned(me):
+            run = Training(me, keras.optimizers.Adam(1e-4), **options)
+            recorder, seen = run.recording("on_epoch_end" if options else "on_batch_end")
+            run.fit(50, epochs=2, callbacks=[recorder], validation_data=HELD_OUT)
+        assert ("crossover" in methods) == bool(options)
         assert run.is_same([seen, run.weights])
-        methods.clear()
-        for _ in range(30):
-            x = run.random.normal(size=(ROWS, WIDTH)).astype(np.float32)
-            run.model.train_on_batch(x, x)
-            assert run.is_same(run.weights)
-    assert "crossover" not in methods
-
-
-@on_ranks(BOTH)
-def test_a_callback_of_one_rank_that_may_read_the_weights_forbids_it(me: Rank) -> None:
-    with gossip_pays() as (methods, told), warned(me):
-        run = Training(me)
-        run.fit(50, callbacks=[] if me.rank else [run.recording("on_batch_end")[0]])
-    assert "crossover" not in methods
-    assert me.rank or "LambdaCallback may read the weights between two merges" in " ".join(told)
-
-
-@on_ranks(GRAPH)
-def test_short_epochs_and_other_numbers_of_nodes_forbid_it(me: Rank) -> None:
-    with gossip_pays() as (methods, _):
-        Training(me).fit(5, epochs=10)
-        with mock.patch.object(gossip_permit, "GOSSIP_BY_DEFAULT", [4]):
-            Training(me).fit(50)
-    assert "crossover" not in methods
-
-
-@on_ranks(GRAPH)
-def test_gossip_ends_when_the_gradients_vanish(me: Rank) -> None:
-    with gossip_pays() as (methods, told), warned(me):
-        run = Training(me, keras.optimizers.Adam(1e-4))
-        x = run.random.normal(size=(ROWS * 240, WIDTH)).astype(np.float32)
-        shrinking = np.geomspace(1, 1e-3, len(x)).clip(max=0.1)
-        run.model.fit(x, run.noisy(x), ROWS, sample_weight=shrinking, shuffle=False, verbose=0)
-    assert "crossover" in methods
-    assert "crossover" not in methods[-20:]
-    assert me.rank or "the gradients keep shrinking" in " ".join(told)
-
-
-@on_ranks(GRAPH)
-def test_it_waits_until_noise_limits_the_loss(me: Rank) -> None:
-    with gossip_pays() as (methods, _), warned(me):
-        run = Training(me, keras.optimizers.Adam(1e-4))
-        x = run.random.normal(size=(64 * 60, WIDTH)).astype(np.float32)
-        run.model.fit(x, x, 64, verbose=0)
-    assert "crossover" not in methods

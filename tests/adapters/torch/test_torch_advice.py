@@ -23,7 +23,6 @@ REACHED = (
     *(
         "auto/guards/",
         "auto/sampling/",
-        "auto/gossip_permit.py",
         "auto/tuner.py",
         "auto/announcer.py",
     ),

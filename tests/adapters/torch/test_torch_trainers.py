@@ -63,7 +63,7 @@ def test_callbacks_give_what_ddp_gives(launcher: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.extended
-def test_by_default_they_gossip_only_where_no_callback_can_see_it(tmp_path: Path) -> None:
+def test_they_gossip_only_if_the_script_asks_for_it(tmp_path: Path) -> None:
     assert_passes_with_both_trainers(PROGRAMS / "default_trainers.py", "torchrun", tmp_path)
 
 

@@ -39,9 +39,7 @@ from gossip_hvd.anywhere.trainers.hugging_face.data import JobData
 from gossip_hvd.anywhere.trainers.hugging_face.logs import TrainerLogs
 from gossip_hvd.anywhere.trainers.hugging_face.resuming import OtherStepError, TrainerLoopState
 from gossip_hvd.anywhere.trainers.hugging_face.same_batch import SameBatchData
-from gossip_hvd.anywhere.trainers.last_resort import WholeStep
-from gossip_hvd.anywhere.trainers.merging_loop import MergingLoop
-from gossip_hvd.auto.gossip_permit import first_reader
+from gossip_hvd.anywhere.trainers.last_resort import WholeStep, attach_new
 from gossip_hvd.job import session
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
@@ -58,12 +56,6 @@ FLAGS = {
     END_EPOCH: "should_epoch_stop",
 }
 """The attribute of ``TrainerControl`` for each wish."""
-
-STEP_HOOKS = (
-    *("on_epoch_begin", "on_step_begin", "on_substep_end", "on_pre_optimizer_step"),
-    *("on_optimizer_step", "on_step_end", "on_log", "on_epoch_end"),
-)
-"""The events of callbacks before which the replicas are not merged."""
 
 
 class TrainerRun:
@@ -92,7 +84,6 @@ class TrainerRun:
         if data is not None:
             data.resume_from(resumed_from)
         self._logs: TrainerLogs | None = None
-        self._merging = MergingLoop()
         self._has_begun = False
         self._has_stepped = False  # since the last decision
         self._has_stopped = False
@@ -124,7 +115,6 @@ class TrainerRun:
         trainer = self._trainer
         del trainer.callback_handler.call_event
         trainer._gossip_run = None
-        self._merging.close()
         if self._logs is not None:
             self._logs.close()
         if self._data is not None:
@@ -164,8 +154,7 @@ class TrainerRun:
         optimizer = plain(trainer.optimizer)
         is_new = not is_distributed(optimizer)
         options = {**self._options, "same_batch": bool(self._data and self._data.is_same_batch)}
-        reader = first_reader(trainer.callback_handler.callbacks, STEP_HOOKS)
-        self._merging.attach(trainer.model_wrapped, [optimizer], options, reader, self._whole_step)
+        attach_new(trainer.model_wrapped, [optimizer], options, self._whole_step)
         if is_new:
             follow_accumulation(trainer.accelerator)
         follow_job_size()
@@ -272,7 +261,6 @@ class TrainerRun:
     def merge(self) -> None:
         """Make one model of the replicas, unless they are equal; all ranks must call."""
         if self._replicas_differ:
-            self._merging.note_merge()
             copies = self._trainer.args.ddp_broadcast_buffers is not False
             average_parameters(self._trainer.model, buffers="auto" if copies else "statistics")
             self._replicas_differ = False
@@ -306,7 +294,6 @@ class TrainerRun:
     def _share_best_model(self) -> None:
         """Share the best checkpoint: a machine that has joined later may lack it."""
         self.merge()
-        self._merging.end()
         trainer = self._trainer
         state = trainer.state
         wants_best = bool(trainer.args.load_best_model_at_end and state.best_metric is not None)

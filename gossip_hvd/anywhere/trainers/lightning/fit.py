@@ -14,6 +14,7 @@ from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.anywhere import ddp
 from gossip_hvd.anywhere.data.same_batch_option import require_own_launch, wants_same_batch
 from gossip_hvd.anywhere.loop.training_loop import TrainingLoop, needs_all_machines
+from gossip_hvd.anywhere.trainers.last_resort import attach_new
 from gossip_hvd.anywhere.trainers.lightning import checkpoints, loggers
 from gossip_hvd.anywhere.trainers.lightning.data import TrainingData
 from gossip_hvd.anywhere.trainers.lightning.decisions import Decisions
@@ -21,7 +22,6 @@ from gossip_hvd.anywhere.trainers.lightning.patches import Patches, class_names
 from gossip_hvd.anywhere.trainers.lightning.replicas import Replicas
 from gossip_hvd.anywhere.trainers.lightning.resuming import Resuming
 from gossip_hvd.anywhere.trainers.lightning.same_batch import SameBatchData, whole_step_of
-from gossip_hvd.auto.gossip_permit import first_reader
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
@@ -29,16 +29,6 @@ from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor, own_state
 
 REFUSED = {"DeepSpeedStrategy": "DeepSpeed", "FSDPStrategy": "FSDP 1 (FSDPStrategy)"}
-
-STEP_HOOKS = (
-    *("on_train_epoch_start", "on_train_batch_start", "on_before_backward", "on_after_backward"),
-    *("on_before_optimizer_step", "optimizer_step", "on_before_zero_grad", "on_train_batch_end"),
-    "on_train_epoch_end",
-)
-"""The hooks of callbacks and of the module before which the replicas are not merged."""
-
-READERS = "ModelPruning", "StochasticWeightAveraging", "WeightAveraging", "OnExceptionCheckpoint"
-"""Lightning's own callbacks that read the weights there."""
 
 FSDP2 = (
     "To shard the model inside each machine, use FSDP2 instead: "
@@ -148,10 +138,7 @@ class Fit:
         model = trainer.strategy.model
         self._resuming.give_newest_weights(reloads=self._spans_job)
         options = {**self._options, "same_batch": isinstance(self._data, SameBatchData)}
-        reader = first_reader([*trainer.callbacks, trainer.lightning_module], STEP_HOOKS, READERS)
-        unmerged = "" if self._callback.merges else "the script"
-        step = partial(whole_step_of, trainer)
-        self.replicas.loop.attach(model, trainer.optimizers, options, reader or unmerged, step)
+        attach_new(model, trainer.optimizers, options, partial(whole_step_of, trainer))
         self._optimizers = list(trainer.optimizers)
 
     def _run(self, run: Callable[[], Any]) -> Any:
@@ -229,7 +216,6 @@ class Fit:
     def end_training(self) -> None:
         """Leave the same model, and the same best checkpoints, on every machine."""
         self.replicas.merge()
-        self.replicas.loop.end()
         if session.current().own_job:
             checkpoints.copy_best(self._trainer)
 
@@ -241,7 +227,6 @@ class Fit:
     def close(self) -> None:
         """Leave the trainer as it was."""
         self._accumulating.close()
-        self.replicas.loop.close()
         self._patches.close()
 
 

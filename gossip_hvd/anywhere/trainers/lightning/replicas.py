@@ -6,7 +6,6 @@ from typing import Any
 
 import torch
 
-from gossip_hvd.anywhere.trainers.merging_loop import MergingLoop
 from gossip_hvd.torch.core.model.averaging import average_parameters
 
 
@@ -16,12 +15,10 @@ class Replicas:
     Attributes:
         differ: whether this rank has trained since the last merge; equal on all ranks.
         copies_buffers: whether a merge gives all ranks the buffers of the first, as DDP does.
-        loop: lets the optimizers gossip by default.
     """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self.loop = MergingLoop()
         self.differ = False
         self.copies_buffers = True
 
@@ -29,7 +26,6 @@ class Replicas:
         """Make one model of the replicas, unless they are equal; all ranks must call."""
         if not self.differ:
             return
-        self.loop.note_merge()
         # WeightAveraging and StochasticWeightAveraging keep their models there.
         averages = (getattr(one, "_average_model", None) for one in self._trainer.callbacks)
         for model in (self._trainer.lightning_module, *averages):

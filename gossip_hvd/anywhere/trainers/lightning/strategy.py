@@ -19,7 +19,6 @@ from lightning_utilities.core.rank_zero import rank_zero_only
 import gossip_hvd.torch as hvd
 from gossip_hvd.anywhere.trainers.lightning.callback import Attaching
 from gossip_hvd.anywhere.trainers.lightning.fit import keep_ranks_independent
-from gossip_hvd.auto.gossip_permit import for_merging_loop
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.job import session
 from gossip_hvd.job.rendezvous import wait_for_all
@@ -266,8 +265,7 @@ class Gossiping:
     def _wrap(self, optimizer: torch.optim.Optimizer) -> None:
         if "gossip" not in vars(optimizer):
             assert self.model is not None
-            with for_merging_loop():
-                hvd.DistributedOptimizer(optimizer, self.model.named_parameters(), **self._options)
+            hvd.DistributedOptimizer(optimizer, self.model.named_parameters(), **self._options)
 
     # Checkpoints: one rank writes the file, so it must hold whole tensors of a sharded model -----
 

@@ -11,7 +11,6 @@ from typing import Any
 
 from gossip_hvd.adapter.variables.front import training_of
 from gossip_hvd.adapter.variables.training import VariablesTraining
-from gossip_hvd.auto.gossip_permit import first_reader
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.tensorflow.joining import meet_other_ranks
@@ -22,8 +21,6 @@ from gossip_hvd.tensorflow.keras.distributed import Distributed
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.versions import is_optimizer
 from gossip_hvd.tensorflow.variables import average_variables
-
-BATCH_HOOKS = "on_batch_begin", "on_batch_end", "on_train_batch_begin", "on_train_batch_end"
 
 
 def gossiping_in(model: Any) -> list[VariablesTraining]:
@@ -52,21 +49,15 @@ class FitMerges(Callback):
         super().__init__()
         self._trainings, self._container, self._is_in_step = trainings, container, is_in_step
         self._callbacks = [*container.callbacks]
-        self._is_default = any(one.model.options.limit for one in trainings)
         self._unsaved: dict[int, int] = {}  # by the period of a checkpoint, the batches since one
         self._batch, self._must_meet = -1, False
         self.merged: bytes | None = None
 
     def on_train_begin(self, logs: Logs = None) -> None:
-        """Permit gossip by default, and learn after which batches some rank saves."""
+        """Learn after which batches some rank saves."""
         frequencies = (getattr(one, "save_freq", None) for one in self._callbacks)
         periods = [one for one in frequencies if isinstance(one, int)]
-        reader = first_reader(self._callbacks, BATCH_HOOKS) or (
-            "ModelCheckpoint" if periods else ""
-        )
-        for training in self._trainings:
-            training.model.begin_merging_loop(reader)
-        if not (self._is_default or self._is_in_step):
+        if not self._is_in_step:
             every = meet_other_ranks({"periods": periods}) or ()
             self._unsaved = {period: 0 for one in every for period in one.get("periods", ())}
         if self._unsaved:  # Keras 2 has looked at this rank's callbacks only.
@@ -89,17 +80,15 @@ class FitMerges(Callback):
         self._end_epoch(needs_one_model=True)
 
     def on_epoch_end(self, epoch: int, logs: Logs = None) -> None:
-        """Merge if some rank validates or saves; by default any callback may read the weights."""
-        self._end_epoch(needs_one_model=self._is_default or any(map(_saves, self._callbacks)))
+        """Merge if some rank validates or saves."""
+        self._end_epoch(needs_one_model=any(map(_saves, self._callbacks)))
 
     def on_train_end(self, logs: Logs = None) -> None:
-        """Follow the ranks that have more epochs, merge, and end the default's gossip."""
+        """Follow the ranks that have more epochs, and merge."""
         while (every := self._meet(needs_one_model=True, ends="fit")) and {*every} != {"fit"}:
             pass
         if every:
             self.merged = hash_of_weights(self.model)
-            for training in self._trainings:
-                training.model.end_merging_loop()
 
     def _end_epoch(self, *, needs_one_model: bool) -> None:
         if self._must_meet:
@@ -118,11 +107,8 @@ class FitMerges(Callback):
                 every = meet_other_ranks(mine)
         if every is None or not all("needs" in one for one in every):
             return []
-        if any(one["needs"] for one in every):
-            for training in self._trainings:
-                training.model.note_merge()
-            if any(one["is apart"] for one in every):
-                self._merge(ends_epoch=ends == "epoch")
+        if any(one["needs"] for one in every) and any(one["is apart"] for one in every):
+            self._merge(ends_epoch=ends == "epoch")
         return [one["ends"] for one in every]
 
     def _merge(self, *, ends_epoch: bool) -> None:

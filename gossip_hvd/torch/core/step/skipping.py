@@ -26,11 +26,11 @@ KINDS = ((math.inf, torch.isinf), (math.nan, torch.isnan))
 
 
 class SkippingScript:
-    """Follows the steps of one optimizer; it does nothing under a named method."""
+    """Follows the steps of one optimizer; it does nothing unless the method is ``"auto"``."""
 
     def __init__(self, model: Model, parameters: TrainedParameters) -> None:
         self._model, self._parameters = model, parameters
-        self._is_on = model.options.is_auto_method and not model.session.roster.stays_alone
+        self._is_on = model.options.is_auto_method and model.may_gossip
         self._reads, self._skips = GradientReads(), SkipRate()
 
     def share_overflow(self, *, is_out_of_data: bool) -> bool:
