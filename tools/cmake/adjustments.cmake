@@ -1,6 +1,6 @@
 # What Horovod 0.28.1 needs to compile against today's PyTorch and TensorFlow.
 
-include("${CMAKE_CURRENT_LIST_DIR}/join_overflow.cmake")
+include("${CMAKE_CURRENT_LIST_DIR}/corrections.cmake")
 
 # Horovod compiles PyTorch's part as C++14; PyTorch's headers need C++20 by now. This variable
 # decides which flag "14" becomes. TensorFlow's part stays C++17, as which TensorFlow itself is
