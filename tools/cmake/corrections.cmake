@@ -38,3 +38,9 @@ correct(ops/nccl_operations.cc "  ncclComm_t& nccl_comm =\n" "  auto devices = n
   if ((int)devices.size() > process_set.controller->GetSize()) devices.pop_back();
   ncclComm_t& nccl_comm =\n")
 correct(ops/nccl_operations.cc "(process_set_id, nccl_device_map)" "(process_set_id, devices)")
+
+# Horovod ignores --hierarchical-allreduce in a job on one machine, but not in a process set on one
+# machine, whose reductions it would pass through host memory.
+correct(ops/nccl_operations.cc "  return param_manager.HierarchicalAllreduce();" "
+  auto& ranks = *global_state_->process_set_table.Get(entries[0].process_set_id).controller;
+  return param_manager.HierarchicalAllreduce() && ranks.GetSize() != ranks.GetLocalSize();")
