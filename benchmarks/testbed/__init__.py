@@ -352,6 +352,31 @@ class Testbed:
         _shape(host, LINK, rate, self._burst)
         _shape(self._switch, self._port(host), rate, self._burst)
 
+    def cap_flows(self, host: str, rate: str | None) -> None:
+        """Limit each TCP connection on which a host sends, as AWS does; None for no limit.
+
+        The host's link must have a rate, and the kernel needs htb and u32. A connection is known by
+        8 bits of its port above 32767; Open MPI listens below that. So two connections share their
+        limit once in 256 times.
+        """
+        self._require(host)
+        lines = [f"qdisc replace dev {LINK} parent 1:1 handle 3: bfifo limit {QUEUE}"]
+        if rate:
+            add = f"filter add dev {LINK} parent 2: protocol ip prio 1"
+            lines += [
+                f"qdisc replace dev {LINK} parent 1:1 handle 2: htb",
+                f"{add} handle 9: u32 divisor 256",
+                *(
+                    f"{add} u32 match u16 0x8000 0x8000 at {at} link 9: hashkey mask {mask} at 20"
+                    for at, mask in ((20, "0x01fe0000"), (22, "0x000001fe"))
+                ),
+            ]
+            limit = f"rate {rate} burst {self._burst} cburst {self._burst} quantum 65536"
+            for n in range(256):
+                lines.append(f"class add dev {LINK} parent 2: classid 2:{n + 1:x} htb {limit}")
+                lines.append(f"{add} u32 ht 9:{n:x}: match u32 0 0 flowid 2:{n + 1:x}")
+        _said("tc", "-n", host, "-batch", "-", given="\n".join([*lines, ""]))
+
     def latency(self, host: str, milliseconds: float) -> None:
         """Set how much a host's link adds to every round trip; that of two hosts is their sum."""
         settings = CABLES / self._require(host)
@@ -473,7 +498,7 @@ def _shape(space: str, link: str, rate: str | None, burst: int) -> None:
             _tc(space, "qdisc", "del", "dev", link, "root")
         return
     _tc(
-        *(space, "qdisc", "replace", "dev", link, "root", "tbf", "rate", rate),
+        *(space, "qdisc", "replace", "dev", link, "root", "handle", "1:", "tbf", "rate", rate),
         *("burst", str(burst), "limit", str(QUEUE)),
     )
 
@@ -490,9 +515,9 @@ def _tc(space: str, *words: str) -> str:
     return _said("tc", "-n", space, *words)
 
 
-def _said(*words: str) -> str:
+def _said(*words: str, given: str | None = None) -> str:
     try:
-        return subprocess.run(words, capture_output=True, text=True, check=True).stdout
+        return subprocess.run(words, input=given, capture_output=True, text=True, check=True).stdout
     except FileNotFoundError:
         raise TestbedError(f"{words[0]!r} is missing: install iproute2 and gcc.") from None
     except subprocess.CalledProcessError as error:

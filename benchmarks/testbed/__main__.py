@@ -46,6 +46,9 @@ def parser() -> argparse.ArgumentParser:
     rate = commands.add_parser("rate", help="set the rate of one host's link")
     rate.add_argument("host")
     rate.add_argument("rate")
+    cap = commands.add_parser("cap", help="limit each TCP flow that one host sends, as AWS does")
+    cap.add_argument("host")
+    cap.add_argument("rate", nargs="?", help="none lifts the limit")
     latency = commands.add_parser("latency", help="set what one host's link adds to a round trip")
     latency.add_argument("host")
     latency.add_argument("milliseconds", type=float)
@@ -90,8 +93,8 @@ def main() -> int:
             os.execvpe(command[0], command, {**os.environ, **bed.environment()})
         case "cut" | "mend":
             getattr(bed, asked.command)(asked.host)
-        case "rate":
-            bed.rate(asked.host, asked.rate)
+        case "rate" | "cap":
+            (bed.rate if asked.command == "rate" else bed.cap_flows)(asked.host, asked.rate)
         case "latency":
             bed.latency(asked.host, asked.milliseconds)
     return 0

@@ -5,12 +5,13 @@ Real hosts are made only by ``make test-links``; they need root.
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 
 import pytest
 
-from benchmarks.testbed import CABLES, Sites, Testbed, TestbedError, site_sizes
+from benchmarks.testbed import CABLES, LINK, Sites, Testbed, TestbedError, site_sizes
 
 RECEIVE = """
 import socket
@@ -70,3 +71,15 @@ def test_only_bytes_between_sites_cross_an_uplink(round_trip: float | None) -> N
         assert megabytes == [(2, 0), (0, 2), (0, 0)]
     assert not bed.sites
     assert not list(CABLES.glob("gs-*"))
+
+
+@pytest.mark.links
+@pytest.mark.slow
+def test_a_capped_flow_passes_through_a_class_of_its_own() -> None:
+    with Testbed(2, "1gbit", name="gcap", network=76) as bed:
+        bed.cap_flows("gcap0", "200mbit")
+        transfer(bed, "gcap0", "gcap1")
+        shown = bed.run(["tc", "-s", "class", "show", "dev", LINK], capture_output=True, text=True)
+    sent = re.findall(r"rate 200Mbit.*\n Sent ([1-9]\d*) bytes", shown.stdout)
+    assert len(sent) == 1
+    assert int(sent[0]) > 2_000_000
