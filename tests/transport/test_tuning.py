@@ -157,3 +157,35 @@ def test_all_connections_are_open_after_init_with_the_buffers_of_the_users_file(
     outcome = launch(OVER_TCP, 3, environ={"HOME": f"{tmp_path}", **tcp})
     assert outcome.code == 0, outcome.text
     assert outcome.out.count(f"connections: {2 * tuning.CONNECTIONS}") == 3, outcome.text
+
+
+LARGE_MESSAGE = """
+import os
+os.environ["OMPI_COMM_WORLD_LOCAL_SIZE"] = "1"
+from gossip_hvd.tools.bare_job import bare_job
+from gossip_hvd.transport.backlog import tcp_sockets
+from gossip_hvd.transport.mpi import tuning
+from gossip_hvd.transport.tcp import borrowed, tcp_info
+
+vendor = ("0x8086", tuning.AMAZON)[int(os.environ["OMPI_COMM_WORLD_RANK"])]
+tuning._read_card = lambda _, name: {"device/vendor": vendor}.get(name, "")
+with bare_job() as (world, _):
+    peer = 1 - world.rank
+    world.comm.Sendrecv(bytearray(18 << 20), peer, recvbuf=bytearray(18 << 20), source=peer)
+    world.barrier("the test")
+    used = 0
+    for descriptor in tcp_sockets():
+        with borrowed(descriptor) as one:
+            used += tcp_info(one).delivered > 1 << 20
+    print(f"{vendor} uses {used}.")
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.slow
+def test_a_large_message_takes_several_connections_only_from_a_card_that_limits_flows(tmp_path):
+    tcp = {f"{PREFIX}btl": "self,tcp", f"{PREFIX}btl_tcp_if_include": "lo", f"{PREFIX}pml": "ob1"}
+    outcome = launch(LARGE_MESSAGE, 2, environ={"HOME": f"{tmp_path}", **tcp})
+    assert outcome.code == 0, outcome.text
+    assert "0x8086 uses 1." in outcome.out, outcome.text
+    assert f"{tuning.AMAZON} uses {tuning.STRIPES}." in outcome.out, outcome.text

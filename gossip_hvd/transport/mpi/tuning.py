@@ -37,7 +37,11 @@ CONNECTIONS = 9
 """TCP connections between two ranks. One carries about 3 MB in a round trip with Linux's default
 buffers, so these fill 1 Gbit/s at 200 ms. Their number is odd, since Open MPI moves on by two with
 every message. Two ranks use only one if the job began below 2 ms of round trip or started MPI
-before ``init``, and for large all-reduces."""
+before ``init``, and for large all-reduces; but see ``AMAZON``."""
+
+AMAZON, STRIPES = "0x1d0f", 5
+"""The PCI vendor of AWS's network cards, which limit each TCP flow to 5 Gbit/s, and the connections
+that share a large message there. NCCL, too, opens more sockets for this vendor."""
 
 SOCKETS = 256
 """Connections of one rank to all others on one interface, at most. Open MPI opens as many on every
@@ -169,7 +173,7 @@ def _use_of_links(links: int, given: Mapping[str, Setting], *, striped: bool) ->
     """Let eager messages take all connections in turn, and large messages only the first.
 
     Open MPI would do the opposite. Our data travel in eager messages only on links with latency. On
-    other links one connection is faster: under BBR the slowest of several delays every message.
+    other links one connection is faster, by a tenth at 1 Gbit/s, unless they limit each flow.
     A user who has asked for the connections keeps large messages ``striped`` over them.
     """
     every = list(
@@ -177,7 +181,9 @@ def _use_of_links(links: int, given: Mapping[str, Setting], *, striped: bool) ->
     )
     wanted = {f"btl_tcp_latency_{name}:{i}": 100 for name, i in every}
     if not striped:
-        wanted |= {f"btl_tcp_bandwidth_{name}:{i}": 1 if i else _weight(name) for name, i in every}
+        for name, i in every:
+            stripes = STRIPES if _read_card(name, "device/vendor") == AMAZON else 1
+            wanted[f"btl_tcp_bandwidth_{name}:{i}"] = _weight(name) if i < stripes else 1
         wanted |= {"pml_ob1_max_send_per_range": len(every), "btl_tcp_rndv_eager_limit": 256}
     return {
         PREFIX + name: f"{value}"
@@ -188,10 +194,15 @@ def _use_of_links(links: int, given: Mapping[str, Setting], *, striped: bool) ->
 
 def _weight(interface: str) -> int:
     """Proportional to the interface's speed, and so large that a weight of 1 gets no byte."""
-    megabits = 0
-    with suppress(OSError, ValueError):
-        megabits = int(Path("/sys/class/net", interface, "speed").read_text())
+    megabits = int(_read_card(interface, "speed") or 0)
     return 10_000 * min(max(megabits, 1_000), 400_000)
+
+
+def _read_card(interface: str, name: str) -> str:
+    """What Linux says of a network interface; empty if it does not know."""
+    with suppress(OSError):
+        return Path("/sys/class/net", interface, name).read_text().strip()
+    return ""
 
 
 def _interfaces(given: Mapping[str, Setting]) -> list[str]:
