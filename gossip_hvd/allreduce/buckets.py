@@ -174,10 +174,12 @@ class Buckets:
         """The buckets for collectives; none unless parts are quantized, and rank j is node j.
 
         Two communicators of NCCL may deadlock if ranks launch on them in different orders. So nodes
-        of several ranks, which reduce during backward too, use none between them.
+        of several ranks, which reduce during backward too, use none between them. Nor do so
+        many nodes that a model has fewer than four cycles, since little would overlap.
         """
         nodes = self.cluster.nodes
-        if not self.is_quantized or any(ranks != (j,) for j, ranks in enumerate(nodes)):
+        are_single = all(ranks == (j,) for j, ranks in enumerate(nodes))
+        if not (self.is_quantized and are_single and 4 * len(nodes) <= PARTS):
             return []
         groups: dict[tuple[int, str], list[list[int]]] = {}
         start = owner_before = 0

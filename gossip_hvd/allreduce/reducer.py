@@ -98,8 +98,8 @@ class AllReducer:
     ) -> bool:
         """Return whether this rank can send the next round by collectives; see ``stages_for``."""
         without = _bytes_on_gpu(buckets, rms)
-        sent = [cycle.sent_bytes for cycle in buckets.cycles]  # no less than the means and terms
-        if reserve(without + sum(sent) + max(sent)):
+        means = sum(len(cycle.blocks) * cycle.block_bytes for cycle in buckets.cycles)
+        if reserve(without + means + max(cycle.sent_bytes for cycle in buckets.cycles)):
             self.collectives = self.collectives or device.collective_stages(self.stages)
         else:
             self.collectives = None

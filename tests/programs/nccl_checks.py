@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -150,6 +151,24 @@ def a_backward_that_raises_is_repeated() -> None:
     compared(script)
 
 
+def a_backward_that_raises_leaves_nothing_behind() -> None:
+    def script(*, raises: bool) -> Run:
+        run = Run().train(range(2))
+        hook = run.model.module.layers[-1].weight.register_hook(lambda _: 1 / (not raises) and None)
+        with suppress(ZeroDivisionError), nullcontext() if raises else run.model.no_sync():
+            run.optimizer.zero_grad(set_to_none=False)
+            run.loss(99).backward()
+        hook.remove()
+        run.optimizer.zero_grad(set_to_none=False)
+        run.loss(2).backward()
+        run.optimizer.step()
+        return run
+
+    schedule = {0: "allreduce"}
+    found, expected = (compared(partial(script, raises=one), schedule) for one in (True, False))
+    assert torch.equal(found.weights, expected.weights)
+
+
 def one_full_gpu_takes_all_to_the_wire() -> None:
     def script() -> Run:
         run = Run().train(range(4))
@@ -188,7 +207,7 @@ def nodes_reduce_scatter() -> None:
         return run.train(range(4, 7))
 
     run = compared(script, {0: "allreduce", 2: "normalized-4"})
-    assert run.steps_with("reduce") == [0, 1, 2, 3, 5, 6], run.calls
+    assert run.steps_with("reduce") == [1, 2, 3, 5, 6], run.calls
     assert not run.calls[-1]["all_reduce"], run.calls
 
 
@@ -199,7 +218,7 @@ def a_tensor_in_another_order_is_all_reduced() -> None:
         weight.data = weight.data.t()
         del net.layers[2:]
         del net.layers[0]
-        return Run(net).train(range(2))
+        return Run(net).train(range(3))
 
     assert compared(script, {0: "allreduce"}).calls[-1]["all_reduce"]
 

@@ -274,6 +274,10 @@ class Backend:
         handle[0].wait()
         return handle[1]()
 
+    def without_result(self, handle: Handle) -> Handle:
+        """Return a handle whose ``synchronize`` only waits, and copies nothing to the tensors."""
+        return handle[0], lambda: None
+
     def allreduce_async_(self, tensor: torch.Tensor, **how: Any) -> Handle:
         return self.grouped_allreduce_async_([tensor], **how)
 

@@ -44,4 +44,4 @@ def test_nodes_of_two_ranks_reduce_scatter(tmp_path):
 
 @pytest.mark.extended
 def test_a_reduce_scatter_bears_the_habits_of_scripts(tmp_path):
-    checked(tmp_path, 4, 2, *HABITS)
+    checked(tmp_path, 4, 2, *HABITS, "a_backward_that_raises_leaves_nothing_behind")

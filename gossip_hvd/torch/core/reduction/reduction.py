@@ -439,6 +439,8 @@ class NodeReduction:
         self._final.forget_pass()
         for launched in self._taken():
             if not launched.collected and launched.error is None:
+                if isinstance(launched.handle, tuple):  # Its result must not reach new gradients.
+                    launched.handle = hvd.without_result(launched.handle)
                 self._wait(launched)
 
     def _at_end_of_backward(self) -> None:
