@@ -12,7 +12,7 @@ from gossip_hvd import messages
 from gossip_hvd.adapter import effects
 from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.auto.candidates import ExchangeConfig, HostLibrary
+from gossip_hvd.auto.candidates import QUANTIZED, ExchangeConfig, HostLibrary
 from gossip_hvd.auto.evidence import EvidenceRecord
 from gossip_hvd.auto.messages import METHOD_AUTO, RECIPE_AUTO, THE_JOB
 from gossip_hvd.auto.model_group import JobTuners
@@ -92,6 +92,9 @@ class EngineFactory:
     def set_facts(self, facts: OptimizerFacts) -> None:
         """Take what the adapter has found out about the optimizer, also for the running tuner."""
         self.facts = facts
+        if facts.mixes_values:
+            cause = f"{facts.name} may magnify the error, since its step mixes a tensor's values"
+            self.evidence.rule_out(QUANTIZED, cause)
         for tuner in self._tuners:
             tuner.optimizer = self._optimizer_kind
 

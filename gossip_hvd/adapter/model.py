@@ -25,7 +25,7 @@ from gossip_hvd.adapter.host_reduction import HostReduction
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.skipped_steps import SkippedSteps
 from gossip_hvd.advice import name_of
-from gossip_hvd.auto.candidates import ALL_REDUCES, LOSSY, ruled_out_by_default
+from gossip_hvd.auto.candidates import ALL_REDUCES, LOSSY, rounding_float64, ruled_out_by_default
 from gossip_hvd.auto.messages import NO_METHOD
 from gossip_hvd.auto.sampling.sampler import StepSampler
 from gossip_hvd.auto.tuner import Tuner, tuner_of
@@ -302,7 +302,7 @@ class Model:
     ) -> None:
         """Make the engine, or a new one for other parameters or for a saved state."""
         support = support._replace(host=self.host.library)
-        self._limit_choice()
+        self._limit_choice(layout)
         if state is not None:  # If it is refused, the old engine stays.
             self.session.recovery.agreed_state(
                 state, self.factory.build(layout, memory, support, may_poll=False), earlier_layouts
@@ -333,16 +333,17 @@ class Model:
                 self._first_rounds = FirstRounds()
             self.factory.warn_of_options(layout, delegated=self.delegated)
 
-    def _limit_choice(self) -> None:
+    def _limit_choice(self, layout: Layout) -> None:
         """Keep a job that chooses its method to what its options and its compressor allow."""
         name, evidence, limit = self._compression, self.factory.evidence, self.options.limit
         if not self.options.is_auto_method or self.session.roster.stays_alone:
             return
         has_host = self.host.library() is not None
         if limit == BASELINE:
-            evidence.impose(LOSSY.union(ALL_REDUCES if has_host else ()))
+            evidence.impose(self._all_but_first_choice)
         elif limit:
             evidence.impose(ruled_out_by_default(len(self.session.cluster.nodes)))
+            evidence.impose(rounding_float64(layout))
         if self.options.forbids_gossip:
             evidence.bar_gossip("" if limit == BASELINE else NO_METHOD)
         if name in COMPRESSORS.values():
@@ -357,6 +358,17 @@ class Model:
         cause = f"the script has a compression of its own, {name}"
         evidence.forbid_gossip(cause)
         evidence.rule_out(frozenset(ALL_REDUCES), cause)
+
+    @property
+    def _all_but_first_choice(self) -> frozenset[str]:
+        """The all-reduces other than the exact one with which a job begins."""
+        return LOSSY.union(ALL_REDUCES if self.host.library() is not None else ())
+
+    def keep_first_choice(self) -> None:
+        """Let no clock choose the default's all-reduce, since the script asks for determinism."""
+        if self.options.limit:
+            cause = "the script asks for deterministic algorithms"
+            self.factory.evidence.impose(self._all_but_first_choice, cause)
 
     # The events of a step, in their order ------------------------------------------------------
 

@@ -10,6 +10,7 @@ tuned defaults by the name, and a class that cannot run in the sandbox is what i
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,9 +23,11 @@ from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.lr_correction.response import StepResponse, Trainer
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.job import session
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.contract import HISTORIES
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE
+from gossip_hvd.methods.recipes import BASELINE
 
 STEPS, SHAPE, RATE = 12, (4, 8), 0.01
 """The run by which two optimizers are compared; RAdam begins to normalize in its sixth step."""
@@ -45,6 +48,8 @@ class OptimizerFacts:
         momentum: or β₁; 0 if it has none that may be used to extrapolate its steps.
         responses: how the steps of its parameters depend on their gradients. Empty if that could
             not be measured, and None before it is examined.
+        mixes_values: whether it is not known to treat each value of a tensor by itself, apart from
+            a factor for the tensor. False if the job never quantizes by its own choice.
         overwriter: the name of it, or of an optimizer inside it, if that would undo the mixing.
         why_no_mean: returns why its present state has no mean over nodes; empty if it has. It must
             not keep the optimizer alive.
@@ -57,6 +62,7 @@ class OptimizerFacts:
     responses: frozenset[StepResponse] | None = None
     overwriter: str = ""
     why_no_mean: Callable[[], str] = str
+    mixes_values: bool = False
 
     @property
     def is_linear(self) -> bool:
@@ -142,6 +148,33 @@ def matching_rules(name: str, own: Sandbox, stock: Mapping[str, Sandbox]) -> dic
     return found
 
 
+def may_quantize(options: EngineOptions) -> bool:
+    """Return whether a job may choose few bits by itself, and so needs ``mixes_values``."""
+    is_open = options.is_auto_method and options.limit != BASELINE
+    return is_open and not session.current().roster.stays_alone
+
+
+def mixes_values(train: Trainer) -> bool:
+    """Return whether the steps of a matrix depend on where its values lie, or cannot be tried.
+
+    Muon, Shampoo and SOAP multiply the gradient by matrices, and so magnify a rounding error in its
+    weak directions. Shuffling all values changes their steps, and only shuffles those of Adam.
+    """
+    order = np.random.default_rng(0).permutation(math.prod(SHAPE))
+
+    def shuffled(values: Array) -> Array:
+        return np.ascontiguousarray(values.reshape(-1, order.size)[:, order].reshape(values.shape))
+
+    def train_shuffled(weights: Array, gradients: Array, rates: Array, decay: float) -> Array:
+        return train(shuffled(weights), shuffled(gradients), rates, decay) - shuffled(weights)
+
+    try:
+        moves = _moves(train)
+        return not _are_alike(train_shuffled(*_run()), shuffled(moves))
+    except Exception:  # The class is the user's, and may need more than a small tensor.
+        return True
+
+
 def choose_rule(name: str, matches: Mapping[str, bool]) -> tuple[str, bool]:
     """Return one item of ``matching_rules``, whose rules all take the same steps without decay.
 
@@ -151,12 +184,18 @@ def choose_rule(name: str, matches: Mapping[str, bool]) -> tuple[str, bool]:
     return rule, matches.get(rule, False)
 
 
-def _moves(train: Trainer) -> Array:
-    """Return how far the weights have moved after each step, with gradients of changing size."""
+def _run() -> tuple[Array, Array, Array, float]:
+    """Return the arguments of a ``Trainer``, with gradients of changing size."""
     random = np.random.default_rng(0)
     weights = random.normal(scale=0.1, size=SHAPE).astype(np.float32)
     gradients = random.normal(size=(STEPS, *SHAPE)) * np.geomspace(0.1, 0.01, STEPS)[:, None, None]
-    moves: Array = train(weights, gradients.astype(np.float32), np.full(STEPS, RATE), 0.0) - weights
+    return weights, gradients.astype(np.float32), np.full(STEPS, RATE), 0.0
+
+
+def _moves(train: Trainer) -> Array:
+    """Return how far the weights have moved after each step of that run."""
+    run = _run()
+    moves: Array = train(*run) - run[0]
     return moves
 
 

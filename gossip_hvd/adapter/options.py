@@ -97,7 +97,7 @@ bits: bit width of a quantized all-reduce, such as ``recipe="accurate"``: 2 to 8
 staleness: with ``timing="delayed"``, how many steps an exchange may be late before a step
     waits for it; by default 0. It helps against stragglers, and nodes mix more slowly.
 nan_policy: for a NaN or an infinity in a node's weights: ``"raise"`` (the default) ends
-    the job, ``"skip"`` leaves that part out of the exchange, ``"ignore"`` sends it.
+    a job that gossips, ``"skip"`` leaves that part out of the exchange, ``"ignore"`` sends it.
 seed: of the random peers and rounding. By default ``GOSSIP_HVD_SEED``, else 0.
 chunk_bytes: bytes of the largest message; by default 256 KiB to 4 MiB, by the link's rate.
 asks: how many messages of ``chunk_bytes``, or 256 KiB, a rank sends and receives at the same

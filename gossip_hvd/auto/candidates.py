@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
+from gossip_hvd.allreduce.parts import travels_exactly
 from gossip_hvd.auto.choices import CHOICES, ONE_SEGMENT
+from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.host_allreduce import HostAllReduce
@@ -21,6 +23,9 @@ HOST_ALL_REDUCES = {HOST: HostAllReduce(), HOST_FP16: HostAllReduce(fp16=True)}
 LOSSY = frozenset({HOST_FP16, *ALL_REDUCES} - {EXACT})
 """The all-reduces that round gradients."""
 
+QUANTIZED = LOSSY - {HOST_FP16}
+"""Those that do so to 8 bits or fewer."""
+
 STUDIED_NODES = {"accurate-4": range(17), "normalized-4": range(17), FIVE_LEVELS: range(4, 17)}
 """The numbers of nodes on which ``benchmarks.kinds`` shows Horovod's loss after equally many steps,
 for the all-reduces in fewer than 7 bits."""
@@ -29,6 +34,14 @@ for the all-reduces in fewer than 7 bits."""
 def ruled_out_by_default(nodes: int) -> frozenset[str]:
     """Return the all-reduces that a script without a method never gets on so many nodes."""
     return frozenset(name for name, studied in STUDIED_NODES.items() if nodes not in studied)
+
+
+def rounding_float64(layout: Layout) -> frozenset[str]:
+    """Return the all-reduces that may round some gradient in float64 of this model."""
+    fields = [field for field in layout.fields if field.dtype == "float64"]
+    if all(map(travels_exactly, fields)):  # A quantized all-reduce sends these exactly.
+        return frozenset([HOST_FP16] if fields else [])
+    return LOSSY
 
 
 class HostLibrary(NamedTuple):

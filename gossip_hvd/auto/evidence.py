@@ -58,10 +58,10 @@ class EvidenceRecord:
             ruled_out=known.ruled_out - imposed.ruled_out,
         )
 
-    def impose(self, ruled_out: frozenset[str]) -> None:
+    def impose(self, ruled_out: frozenset[str], cause: str = "") -> None:
         """Keep this job from these all-reduces, but not one that resumes it."""
         self._imposed = self._imposed.merged(Evidence(ruled_out=ruled_out))
-        self.known = self.known._replace(ruled_out=self.known.ruled_out | ruled_out)
+        self.rule_out(ruled_out, cause or self.against_bits)
 
     def bar_gossip(self, cause: str) -> None:
         """Keep this job from gossip, but not one that resumes it."""

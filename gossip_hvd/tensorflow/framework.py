@@ -7,6 +7,7 @@ from typing import Any
 
 import horovod.tensorflow as horovod
 import tensorflow as tf
+from tensorflow.python.framework.config import is_op_determinism_enabled
 
 from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.host_reduction import Devices, probe_sizes
@@ -79,6 +80,10 @@ class TensorFlow:
             process_set=how.process_set,
         )
         return [int(kind) for kind in highest.numpy()]
+
+    def is_deterministic(self) -> bool:
+        """Whether the script has called ``enable_op_determinism``."""
+        return bool(is_op_determinism_enabled())
 
     def tracing(self) -> bool:
         """Whether what is called now only becomes part of a graph."""

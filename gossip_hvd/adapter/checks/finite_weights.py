@@ -1,20 +1,18 @@
-"""Ends a job that chooses its method if its weights are not finite, also while it all-reduces.
+"""Tells the user once if the weights of an all-reduce that the job has chosen are not finite.
 
-Gossip looks at every weight that it mixes. An all-reduce sends none, so they are sampled. A tensor
-that is infinite from the start, such as a mask before a softmax, may stay so.
+The job goes on, as under Horovod, so its script may go back to an earlier state. The weights are
+sampled. A tensor that is infinite from the start, such as a mask before a softmax, may stay so.
 """
 
 from __future__ import annotations
 
-from functools import partial
-
 import numpy as np
 
-from gossip_hvd.adapter.model import Model, model_of
+from gossip_hvd import messages
+from gossip_hvd.adapter.model import model_of
 from gossip_hvd.auto.sampling.check import Check
 from gossip_hvd.auto.sampling.sampler import PERIOD, Values
 from gossip_hvd.auto.sampling.samples import Sample
-from gossip_hvd.errors import NotFiniteError
 
 
 class FiniteWeights(Check):
@@ -41,14 +39,12 @@ class FiniteWeights(Check):
                 model.factory.evidence.forbid_gossip(f"{min(infinite)!r} has infinite values")
             return
         bad = {name for name, row in rows.items() if np.isnan(row).any()}
-        if (bad := bad | infinite - self._infinite) and (model := model_of(self.sampler)):
-            model.at_next_reduction[self.topic] = partial(_refuse, min(bad))
-
-
-def _refuse(name: str, model: Model) -> None:
-    """Raise in the step itself, since an error of a check only ends that check."""
-    raise NotFiniteError(
-        f"rank {model.session.world.rank}, round {model.engine.number}: values of "
-        f"{name!r} are not finite (NaN or infinite). Look at the data, the loss and the "
-        "learning rate; nan_policy='ignore' does not look."
-    )
+        if bad := bad | infinite - self._infinite:
+            messages.warn(
+                self.topic,
+                f"at step {self.sampler.total}, values of {min(bad)!r} are not finite (NaN or "
+                "infinite); they may have been for some steps. Look at the data, the loss and the "
+                "learning rate.",
+                where="rank_0",
+            )
+            self.sampler.unsubscribe(self)

@@ -127,6 +127,9 @@ class Framework(Protocol):
     def highest(self, kinds: Sequence[int], how: NodeAverage) -> list[int]:
         """The highest kind of each gradient over the node's ranks; all of them must call."""
 
+    def is_deterministic(self) -> bool:
+        """Whether the script has asked for operations that give the same bits in every run."""
+
     def tracing(self) -> bool:
         """Whether a graph is being traced, so that operations do not run now."""
 

@@ -602,12 +602,17 @@ class VariablesTraining:
         self.average_wait.end_in_graph()
         self._finish_others()
         self._learn(*rate)
-        self.model.reduced()
-        self._count_step()
+        self._reduced()
         self.model.before_step()
         if self._used == (GRADIENTS,) and self.model.engine.timing == "awc":
             self.model.after_step()  # Nothing follows the step, which is sure to come.
         self.seconds += time.monotonic() - started
+
+    def _reduced(self) -> None:
+        if self.framework.is_deterministic():
+            self.model.keep_first_choice()
+        self.model.reduced()
+        self._count_step()
 
     def _finish_others(self) -> None:
         """Drain other optimizers of the same variables, so that no round is applied twice."""
@@ -624,8 +629,7 @@ class VariablesTraining:
         self._finish_others()
         self._learn(*numbers)
         if not self._acts_before:
-            self.model.reduced()
-            self._count_step()
+            self._reduced()
         self.model.after_step()
         self.seconds += time.monotonic() - started
 

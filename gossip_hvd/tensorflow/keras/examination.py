@@ -13,6 +13,8 @@ from gossip_hvd.adapter.optimizer_facts import (
     choose_rule,
     depends_on_rule,
     matching_rules,
+    may_quantize,
+    mixes_values,
 )
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.methods import Method
@@ -36,7 +38,11 @@ def examine(optimizer: Any, method: Method, options: EngineOptions) -> Optimizer
         stock = {one: Sandbox(inner, kind) for one, kind in kinds.items() if kind}
         with outside_the_trace(), step_of(inner):
             rule, has_history = choose_rule(name, matching_rules(name, Sandbox(inner), stock))
-    return OptimizerFacts(name, rule, has_history, _momentum_of(inner))
+    mixes = False
+    if may_quantize(options) and rule not in RULES:
+        with outside_the_trace(), step_of(inner):
+            mixes = mixes_values(Sandbox(inner))
+    return OptimizerFacts(name, rule, has_history, _momentum_of(inner), mixes_values=mixes)
 
 
 def _momentum_of(optimizer: Any) -> float:

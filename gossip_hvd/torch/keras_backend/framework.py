@@ -125,6 +125,10 @@ class Torch:
         highest = horovod.allreduce(mine, op=horovod.Max, name=name, process_set=how.process_set)
         return [int(kind) for kind in highest]
 
+    def is_deterministic(self) -> bool:
+        """Whether the script has called ``torch.use_deterministic_algorithms``."""
+        return torch.are_deterministic_algorithms_enabled()
+
     def tracing(self) -> bool:
         """Always False, since there are no graphs."""
         return False

@@ -27,7 +27,7 @@ from gossip_hvd.auto.sampling.windows import StepTimer
 from gossip_hvd.auto.step_times.round_timer import RoundTimer
 from gossip_hvd.auto.tuner import tuner_of
 from gossip_hvd.buffer.device import Event
-from gossip_hvd.errors import ConfigError, NotFiniteError
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import current_waits, facts_of
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.device import cuda
@@ -441,7 +441,7 @@ def test_checks_that_rest_still_count_every_pass_and_find_infinite_weights(me: R
                 step(10)
         assert sum(empty[20:]) >= 5, empty
         run.model.layers[0].bias.data.fill_(torch.inf)
-        with pytest.raises(NotFiniteError):
+        with warned(me, "are not finite"):
             for _ in range(33):
                 step(1)
 

@@ -20,7 +20,6 @@ from gossip_hvd.auto import policy
 from gossip_hvd.auto.candidates import LOSSY
 from gossip_hvd.auto.guards.data_skew import DataSkew
 from gossip_hvd.auto.guards.quantization_error import QuantizationError
-from gossip_hvd.errors import NotFiniteError
 
 pytestmark = pytest.mark.large_model
 
@@ -214,13 +213,13 @@ def test_a_guard_that_cannot_start_forbids_what_it_guards(me: Rank) -> None:
 
 
 @on_ranks([Job(2)])
-def test_a_weight_that_is_not_finite_ends_the_job_under_every_all_reduce(me: Rank) -> None:
+def test_a_weight_that_is_not_finite_is_named_once_under_every_all_reduce(me: Rank) -> None:
     for name in ("host", "host-fp16", "allreduce", "five-levels"):
         with scripted({0: name}):
             run = Fit(me).train(29)
             run.model.weight.data[5, 7] = math.nan
-            with pytest.raises(NotFiniteError, match=r"round 31: values of .* are not finite"):
-                run.train(3)
+            with warned(me, "at step 32, values of", "are not finite"):
+                run.train(40)
     with scripted({0: "host"}), warned(me):
         mask = nn.Parameter(torch.tensor([0.0, 0.0, -math.inf]))
         optimizer = hvd.DistributedOptimizer(torch.optim.SGD([mask], 0.1), method="auto")

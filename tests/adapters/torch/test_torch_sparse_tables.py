@@ -16,7 +16,6 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.auto.sampling import samples
 from gossip_hvd.engine.weights.equal_replicas import PERIOD
-from gossip_hvd.errors import NotFiniteError
 from gossip_hvd.torch.core.checks import checked_steps
 from gossip_hvd.torch.core.reduction import sparse
 from gossip_hvd.torch.core.step.events import trainings
@@ -103,12 +102,12 @@ def test_a_table_that_has_been_frozen_delays_no_sample(me: Rank) -> None:
 
 
 @on_ranks([Job(2, "world")])
-def test_a_row_that_is_not_finite_ends_the_job(me: Rank) -> None:
+def test_a_row_that_is_not_finite_is_found(me: Rank) -> None:
     with scripted({0: "host"}), small_tables_count():
         run = Lookups()
         run.train(8)
         run.table.weight.data[777] = torch.nan
-        with pytest.raises(NotFiniteError, match="are not finite"):
+        with warned(me, "are not finite"):
             run.train(SPACING * PERIOD)
 
 

@@ -28,6 +28,7 @@ from gossip_hvd.torch.core.checks.habits import TORCH_CHECKS
 from gossip_hvd.torch.core.checks.local_parameters import replicate
 from gossip_hvd.torch.core.checks.merged_weights import weights_to_compare
 from gossip_hvd.torch.core.checks.observers import Observed
+from gossip_hvd.torch.core.checks.unused_gradients import UnusedGradients
 from gossip_hvd.torch.core.device.cuda import Streams
 from gossip_hvd.torch.core.hooks.steps import Closure, StepHooks, after_scaled_steps
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer, weakly
@@ -92,6 +93,7 @@ class Training:
         self.projections = Projections(model)
         self._script = SkippingScript(model, self.parameters)
         self._collectives = StepCollectives(model)
+        self.unused = UnusedGradients(model)
         seen = Observed(
             model,
             optimizer,
@@ -134,6 +136,7 @@ class Training:
         self.model.reclaim()
         self._script.take_back()
         self._checked.begins()
+        self.unused.begins()
         self.optimizer.reorder_hooks()
         parameters = self.parameters
         unusual = self.shadows.following or parameters.resting or parameters.changed
@@ -203,7 +206,7 @@ class Training:
         if not self.sampler.is_resting:
             self.sampler.sparse_bytes = self.reduction.sparse_bytes
         self._checked.reduced_in_node(self._early.blocked_by if self._early else None)
-        self.model.reduced()
+        self._run_round()
         if self._script.share_overflow(is_out_of_data=self.shadows.following) and self._early:
             self._early.note_overflow()
         self._checked.reduced()
@@ -212,6 +215,14 @@ class Training:
         if not self._is_only_counted:
             self._script.hand_to_script()
             self._collectives.backward_ended()
+
+    def _run_round(self) -> None:
+        """Make the round pending; an all-reduce runs now."""
+        if torch.are_deterministic_algorithms_enabled():
+            self.model.keep_first_choice()
+        self.model.reduced()
+        if not self.shadows.following:
+            self.unused.reduced(self.parameters.of_fields)
 
     def before_step(self, closure: Closure | None) -> Closure | None:
         """The optimizer is about to step; returns the closure that it is to call."""
@@ -251,6 +262,7 @@ class Training:
 
     def after_step(self) -> None:
         """The optimizer has stepped."""
+        self.unused.stepped()
         if self._is_only_counted and not self.model.engine.in_step:
             self.reduction.used()
             self._script.stepped()
@@ -466,6 +478,7 @@ class Training:
 
     def _before_zero_grad(self) -> None:
         self._script.take_back()
+        self.unused.clearing(self.parameters.of_fields)
         self.end_skipped_step()
         self.reduction.used(cleared=True)
 
@@ -509,6 +522,7 @@ def _end_scaled_step(optimizer: object) -> None:
     """``GradScaler.step`` has returned, and may have skipped the optimizer's step."""
     for training in trainings(running()):
         if training.optimizer.found() is optimizer:
+            training.unused.stepped()
             training.end_skipped_step()
 
 

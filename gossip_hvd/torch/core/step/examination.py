@@ -16,6 +16,8 @@ from gossip_hvd.adapter.optimizer_facts import (
     choose_rule,
     depends_on_rule,
     matching_rules,
+    may_quantize,
+    mixes_values,
 )
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.advice import name_of
@@ -116,7 +118,9 @@ class Examination:
         except Exception as error:  # The class is the user's, and may need more than a toy.
             model.cannot_correct_lr(kind.__name__, f"a trial on a small tensor gave {error!r}")
         responses = frozenset(behaviour.response for behaviour in self.behaviours.values())
-        self.facts = replace(self.facts, responses=responses)
+        is_open = may_quantize(model.options) and self.facts.rule not in RULES
+        mixes = is_open and _mixes_values(self._optimizer.itself)
+        self.facts = replace(self.facts, responses=responses, mixes_values=mixes)
         model.factory.set_facts(self.facts)
 
 
@@ -131,6 +135,15 @@ def _measured_rule(optimizer: torch.optim.Optimizer) -> tuple[str, bool]:
             found = matching_rules(name, Sandbox(optimizer, toy, is_matrix), stock)
         common = {rule: has_history and common[rule] for rule, has_history in found.items()}
     return choose_rule(name, common)
+
+
+def _mixes_values(optimizer: torch.optim.Optimizer) -> bool:
+    """Return ``mixes_values`` for the matrices of any group; vectors are never quantized."""
+    for toy, is_matrix in dict.fromkeys(toys_of(optimizer).values()):
+        with unnoticed(toy.device):
+            if is_matrix and mixes_values(Sandbox(optimizer, toy, is_matrix)):
+                return True
+    return False
 
 
 def _momentum_of(group: Mapping[str, Any]) -> float:

@@ -1,0 +1,143 @@
+"""The scripts whose gradients the default does not round, however slow their link is."""
+
+from __future__ import annotations
+
+import copy
+
+import horovod.torch as horovod
+import pytest
+import torch
+from rank import Rank
+from ranks import Job, on_ranks
+from slow_link import slow_link
+from torch import nn
+from torch.nn.utils import parameters_to_vector
+
+import gossip_hvd.torch as hvd
+from gossip_hvd.auto.candidates import HOST, LOSSY, QUANTIZED
+from gossip_hvd.torch.core.operations.compat import GradScaler
+
+pytestmark = [pytest.mark.default_method, pytest.mark.large_model]
+
+STEPS = 40
+
+
+class Whitening(torch.optim.SGD):
+    """Steps by the orthogonal factor of each gradient, as Muon does."""
+
+    def step(self, closure=None):
+        for parameter in self.param_groups[0]["params"]:
+            left, _, right = torch.linalg.svd(parameter.grad, full_matrices=False)
+            parameter.grad = left @ right
+        super().step()
+
+
+class Normalizing(torch.optim.SGD):
+    """Has one factor for each tensor, as LARS has."""
+
+    def step(self, closure=None):
+        for parameter in self.param_groups[0]["params"]:
+            parameter.grad = parameter.grad / parameter.grad.norm()
+        super().step()
+
+
+class Script:
+    def __init__(self, me, kind=torch.optim.SGD, library=hvd, dtype=torch.float32):
+        torch.manual_seed(0)
+        self.model = nn.Sequential(*(nn.Linear(32, 32, bias=False) for _ in range(2))).to(dtype)
+        own = kind(self.model.parameters(), lr=0.01)
+        self.optimizer = library.DistributedOptimizer(own, self.model.named_parameters())
+        self.random, self.dtype = torch.Generator().manual_seed(me.rank), dtype
+
+    def loss(self):
+        x, y = torch.randn(2, 8, 32, generator=self.random, dtype=self.dtype)
+        return (self.model(x) - y).square().mean()
+
+    def train(self, steps=STEPS, passes=1):
+        for _ in range(steps):
+            self.optimizer.zero_grad()
+            for _ in range(passes):
+                self.loss().backward()
+            self.optimizer.step()
+        return self
+
+    @property
+    def weights(self):
+        return parameters_to_vector(self.model.parameters()).detach()
+
+    @property
+    def choice(self):
+        return self.optimizer.gossip._model.tuner.state.present.method
+
+    @property
+    def ruled_out(self):
+        return self.optimizer.gossip._model.factory.evidence.known.ruled_out
+
+
+@on_ranks([Job(2)])
+def test_few_bits_need_an_optimizer_that_treats_each_value_by_itself(me: Rank) -> None:
+    mixing = [getattr(torch.optim, name, Whitening) for name in ("Muon", "Adafactor")]
+    for kind in (*mixing, Normalizing, torch.optim.RMSprop, torch.optim.Adagrad):
+        assert (Script(me, kind).ruled_out >= QUANTIZED) == (kind in mixing), kind
+    with slow_link(1.0, 12.0) as told:
+        assert Script(me, Normalizing).train().choice in QUANTIZED
+        assert Script(me, Whitening).train().choice == "host-fp16"
+    assert me.rank or "Whitening may magnify the error" in " ".join(told)
+
+
+@on_ranks([Job(2)])
+def test_float64_and_determinism_give_the_bits_of_horovod(me: Rank) -> None:
+    for dtype in (torch.float64, torch.float32):
+        expected = Script(me, library=horovod, dtype=dtype).train().weights
+        with slow_link(1.0, 12.0):
+            script = Script(me, dtype=dtype)
+            torch.use_deterministic_algorithms(dtype == torch.float32)
+            try:
+                script.train()
+            finally:
+                torch.use_deterministic_algorithms(False)
+        assert script.choice == HOST
+        assert torch.equal(script.weights, expected)
+
+
+@on_ranks([Job(2)])
+def test_a_line_search_gets_exact_gradients(me: Rank) -> None:
+    for clearing in ("optimizer", "model"):
+        with slow_link(1.0, 12.0):
+            script = Script(me).train()
+            assert script.choice in QUANTIZED
+            for _ in range(24):
+                getattr(script, clearing).zero_grad()
+                script.loss().backward()
+                script.optimizer.synchronize()
+        assert script.choice not in LOSSY
+
+
+@on_ranks([Job(2)])
+def test_accumulated_gradients_and_skipped_steps_are_no_such_habit(me: Rank) -> None:
+    script = Script(me).train(4, passes=3)
+    for _ in range(6):
+        script.optimizer.zero_grad()
+        (torch.nan * script.loss()).backward()
+    if GradScaler is getattr(torch.amp, "GradScaler", None):
+        script.optimizer.zero_grad()
+        scaler = GradScaler("cpu", init_scale=2.0**127)
+        for _ in range(6):
+            script.model.zero_grad()
+            scaler.scale(1e6 * script.loss()).backward()
+            scaler.step(script.optimizer)
+            scaler.update()
+    assert not script.ruled_out >= LOSSY
+
+
+@on_ranks([Job(2)])
+def test_a_script_goes_back_some_steps_after_a_nan(me: Rank) -> None:
+    found = []
+    for library in (horovod, hvd):
+        script = Script(me, library=library).train(28)
+        saved = copy.deepcopy(script.model.state_dict())
+        script.model[0].weight.data[0, 0] = torch.nan
+        script.train(8).model.load_state_dict(saved)
+        found.append(script.train(4).weights)
+    assert found[1].isfinite().all()
+    torch.testing.assert_close(*found, atol=1e-3, rtol=0)
