@@ -31,7 +31,7 @@ from gossip_hvd.methods.plan import GRADIENTS
 def find_peaks(part: Part, gradients: Memory, sums: Array) -> None:
     """Raise each tensor's ``Sum.PEAK``; ``encode`` then finds the values in the cache."""
     dtype = dtype_of(part.chunk.dtype)
-    loop, peaks = _peak_loop(dtype.itemsize), []
+    loop, peaks = peak_loop(dtype.itemsize), []
     for piece in part.pieces:
         data = _read(gradients, *_addresses(part, piece))
         peaks.append(loop(piece.size, mixing.pointer(data)))
@@ -207,7 +207,7 @@ def _add_squares(part: Part, values: Array, column: Array) -> None:
 
 
 @cache
-def _peak_loop(width: int) -> Any:
+def peak_loop(width: int) -> Any:
     """Return the function of ``peaks.c`` for floats of so many bytes."""
     loop = getattr(library(), f"gossip_peak_{8 * width}")
     loop.argtypes, loop.restype = [ctypes.c_long, ctypes.c_void_p], ctypes.c_int64

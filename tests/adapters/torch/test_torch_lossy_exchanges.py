@@ -20,6 +20,7 @@ from gossip_hvd.auto import policy
 from gossip_hvd.auto.candidates import LOSSY
 from gossip_hvd.auto.guards.data_skew import DataSkew
 from gossip_hvd.auto.guards.quantization_error import QuantizationError
+from gossip_hvd.torch.core.operations import compat
 
 pytestmark = pytest.mark.large_model
 
@@ -116,6 +117,18 @@ def test_a_gradient_of_many_chunks_is_averaged_exactly_only_if_out_of_range(me: 
         for gradient in (spiked, 1e-30 * usual):
             backward_that_raises(parameters)
             assert is_exact(gradient)
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
+def test_peaks_have_either_sign_and_contiguous_values_are_read_by_the_c_loop(dtype) -> None:
+    tiny = torch.finfo(dtype).tiny
+    rows = [[1, 3], [2, -6], [0, -0.0], [0, -tiny], [1, -math.inf], [math.nan, 1]]
+    rows = torch.tensor(rows, dtype=dtype).repeat_interleave(33, dim=1)
+    with mock.patch.object(torch.Tensor, "amin", side_effect=AssertionError):
+        found = compat.peaks([*rows, rows[1, -1]])
+    expected = torch.tensor([3, 6, 0, tiny, math.inf, math.nan, 6], dtype=dtype)
+    torch.testing.assert_close(found, expected, rtol=0, atol=0, equal_nan=True)
+    assert compat.peaks([rows[:2, 0], rows[:2, -1]]).tolist() == [2, 6]
 
 
 def clipped_training(wrap, rank, spike, factor=1.0):

@@ -13,6 +13,7 @@ from typing import Any, Protocol, TypeVar, cast
 
 import torch
 
+from gossip_hvd.allreduce.host import peak_loop
 from gossip_hvd.minimum_versions import release, require_supported
 
 require_supported("torch")
@@ -94,8 +95,17 @@ def peaks(tensors: Sequence[Any]) -> torch.Tensor:
     if VERSION >= (2, 4) and real[0].is_cuda:
         found = [*torch._foreach_norm(real, math.inf)]
     else:  # On the CPU that norm takes ten times as long.
-        found = [torch.stack([one.amin(), one.amax()]).abs().amax() for one in real]
+        found = [*map(_peak, real)]
     return torch.stack([one.to(real[0].device) for one in found])
+
+
+def _peak(tensor: torch.Tensor) -> torch.Tensor:
+    """The C loop reads the values once, and PyTorch twice; each step in fp16 waits for that."""
+    if not (tensor.is_cpu and tensor.is_contiguous()):
+        return torch.stack([tensor.amin(), tensor.amax()]).abs().amax()
+    width = tensor.element_size()
+    bits = peak_loop(width)(tensor.numel(), tensor.data_ptr())
+    return tensor.new_tensor(bits, dtype=getattr(torch, f"int{8 * width}")).view(tensor.dtype)
 
 
 def accumulator_of(parameter: torch.Tensor) -> Any:
