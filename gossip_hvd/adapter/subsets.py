@@ -1,4 +1,4 @@
-"""A model that only the ranks of a process set train is left to Horovod's optimizer or tape."""
+"""Says when a model is left to Horovod's optimizer or tape, as if only some ranks train it."""
 
 from __future__ import annotations
 
@@ -8,6 +8,14 @@ from typing import Any
 from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.methods.recipes import BASELINE
+from gossip_hvd.settings import setting
+
+
+def may_hand_to_horovod(options: Mapping[str, Any], segments: Segments) -> bool:
+    """Return whether Horovod spans all ranks, and nothing asks for more than Horovod has."""
+    is_plain = not options and segments == BLOCKS and setting("RECIPE") is None
+    return is_plain and setting("METHOD") in (None, BASELINE) and session.current().scope == "world"
 
 
 def require_plain_horovod(options: Mapping[str, Any], segments: Segments) -> None:

@@ -19,7 +19,7 @@ from gossip_hvd.adapter.options import (
     specified,
     with_shared_options,
 )
-from gossip_hvd.adapter.subsets import require_plain_horovod
+from gossip_hvd.adapter.subsets import may_hand_to_horovod, require_plain_horovod
 from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.failures.waits import waiting
 from gossip_hvd.job import session
@@ -73,7 +73,8 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         compression: how gradients are sent inside the node. With ``method="allreduce"``,
             ``hvd.Compression.fp16`` also halves the bytes between nodes.
         backward_passes_per_step: how many backward passes accumulate before gradients are averaged.
-        op: ``hvd.Average`` or ``hvd.Sum``, as over all ranks.
+        op: ``hvd.Average`` or ``hvd.Sum``, as over all ranks. With ``hvd.Adasum`` and none of this
+            library's options, the result is Horovod's own optimizer.
         gradient_predivide_factor: f splits the division by n ranks: gradients are divided by f
             before they are summed, and by n / f afterwards.
         num_groups: Horovod's deprecated argument; use ``groups``.
@@ -121,14 +122,16 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         nan_policy=nan_policy,
         seed=seed,
     )
-    if not is_world(process_set):
-        unused = find_unused_parameters or None
-        ours = specified(method=method, weight_copies=weight_copies, find_unused_parameters=unused)
+    unused = find_unused_parameters or None
+    ours = specified(method=method, weight_copies=weight_copies, find_unused_parameters=unused)
+    is_adasum = op == horovod.Adasum and may_hand_to_horovod(options | ours, segments)
+    if is_adasum or not is_world(process_set):
         require_plain_horovod(options | ours, segments)
-        if 0 not in (process_set.ranks or ()):  # Horovod would broadcast the groups from rank 0.
+        ranks = horovod.global_process_set if is_world(process_set) else process_set
+        if 0 not in (ranks.ranks or ()):  # Horovod would broadcast the groups from rank 0.
             num_groups, groups = 0, None
         how = compression, backward_passes_per_step, op, gradient_predivide_factor, num_groups
-        return _of_subset(optimizer, process_set, named_parameters, *how, groups, sparse_as_dense)
+        return _of_horovod(optimizer, ranks, named_parameters, *how, groups, sparse_as_dense)
     require_reducible(horovod, op, gradient_predivide_factor, backward_passes_per_step)
     dtensors.reshard(dtensors.fsdp_modules())
     given_names = None if named_parameters is None else list(named_parameters)
@@ -146,10 +149,16 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
     distribute(
         TorchGossip, optimizer, named, offered, reduction, method, segments, weight_copies, options
     )
+    vars(optimizer).update(  # Horovod's attributes
+        op=op,
+        gradient_predivide_factor=gradient_predivide_factor,
+        sparse_as_dense=sparse_as_dense,
+        process_set=horovod.global_process_set if process_set is None else process_set,
+    )
     return optimizer
 
 
-def _of_subset(optimizer: Any, process_set: Any, *arguments: Any) -> torch.optim.Optimizer:
+def _of_horovod(optimizer: Any, process_set: Any, *arguments: Any) -> torch.optim.Optimizer:
     """Return Horovod's optimizer for the ranks of a process set, with its waits watched."""
     members = known_to_horovod(process_set)
     wrapped = horovod.DistributedOptimizer(optimizer, *arguments, process_set=members)

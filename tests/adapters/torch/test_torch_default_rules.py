@@ -42,11 +42,11 @@ class Normalizing(torch.optim.SGD):
 
 
 class Script:
-    def __init__(self, me, kind=torch.optim.SGD, library=hvd, dtype=torch.float32):
+    def __init__(self, me, kind=torch.optim.SGD, library=hvd, dtype=torch.float32, **how):
         torch.manual_seed(0)
         self.model = nn.Sequential(*(nn.Linear(32, 32, bias=False) for _ in range(2))).to(dtype)
         own = kind(self.model.parameters(), lr=0.01)
-        self.optimizer = library.DistributedOptimizer(own, self.model.named_parameters())
+        self.optimizer = library.DistributedOptimizer(own, self.model.named_parameters(), **how)
         self.random, self.dtype = torch.Generator().manual_seed(me.rank), dtype
 
     def loss(self):
@@ -141,3 +141,14 @@ def test_a_script_goes_back_some_steps_after_a_nan(me: Rank) -> None:
         found.append(script.train(4).weights)
     assert found[1].isfinite().all()
     torch.testing.assert_close(*found, atol=1e-3, rtol=0)
+
+
+@on_ranks([Job(2, "world")])
+def test_adasum_and_the_attributes_are_horovods(me: Rank) -> None:
+    found = [Script(me, library=one, op=hvd.Adasum).train(3).weights for one in (horovod, hvd)]
+    assert torch.equal(*found)
+    theirs, ours = (Script(me, library=one, op=hvd.Sum).optimizer for one in (horovod, hvd))
+    for optimizer in (theirs, ours):
+        optimizer.set_backward_passes_per_step(3)
+    for name in ("backward_passes_per_step", "op", "gradient_predivide_factor", "process_set"):
+        assert getattr(ours, name) == getattr(theirs, name), name

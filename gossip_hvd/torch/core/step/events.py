@@ -447,7 +447,8 @@ class Training:
             # Horovod's names; after all its passes a gradient is complete when backward returns.
             "synchronize": reduction.synchronize,
             "skip_synchronize": self._skip_synchronize,
-            "set_backward_passes_per_step": reduction.await_passes,
+            "backward_passes_per_step": reduction.passes,
+            "set_backward_passes_per_step": self._set_passes,
             # Private there, yet Horovod's own tests read it.
             "_parameter_names": self.parameters.names,
         }
@@ -460,6 +461,10 @@ class Training:
         if self.model.corrects_lr:  # Added last, so that it is first after a step.
             rates = self._corrected_rates
             optimizer.around_update(rates.apply, rates.finish, undo=rates.restore)
+
+    def _set_passes(self, passes: int) -> None:
+        self.reduction.await_passes(passes)
+        vars(self.optimizer.itself)["backward_passes_per_step"] = passes
 
     @contextlib.contextmanager
     def _skip_synchronize(self) -> Iterator[None]:
