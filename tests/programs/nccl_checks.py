@@ -9,7 +9,6 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
-from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -164,8 +163,8 @@ def a_backward_that_raises_leaves_nothing_behind() -> None:
         run.optimizer.step()
         return run
 
-    schedule = {0: "allreduce"}
-    found, expected = (compared(partial(script, raises=one), schedule) for one in (True, False))
+    with scripted({0: "allreduce"}), pretended_nccl(), a_card():
+        found, expected = script(raises=True), script(raises=False)
     assert torch.equal(found.weights, expected.weights)
 
 

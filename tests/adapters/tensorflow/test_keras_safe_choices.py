@@ -11,6 +11,7 @@ from any_keras import keras
 from rank import Rank
 from ranks import Job, on_ranks
 from scripted import scripted
+from warned import warned
 from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
@@ -104,12 +105,12 @@ def test_what_gossip_would_break_forbids_it(me: Rank) -> None:
 
 
 @on_ranks(JOBS)
-def test_a_weight_that_is_not_finite_ends_the_job_under_horovods_all_reduce(me: Rank) -> None:
+def test_a_weight_that_is_not_finite_is_named_once_under_horovods_all_reduce(me: Rank) -> None:
     factors = np.ones((34, 2))
     factors[20] = math.nan
     with scripted({0: "host"}):
         model = compiled(hvd.DistributedOptimizer(keras.optimizers.SGD(0.1), method="auto"))
-        with pytest.raises(Exception, match="are not finite"):
+        with warned(me, "are not finite"):
             fitted(model, [me.rank], factors)
 
 

@@ -114,7 +114,7 @@ class Reducers:
         if model.engine.reductions % PERIOD == 0:  # The first rank samples the node's whole mean.
             return {}
         if self._shards is None or self._shards[0] is not model.engine.layout:
-            self._shards = model.engine.layout, shards_by_name(model.engine.ctx)
+            self._shards = model.engine.layout, shards_by_name(model.engine)
         return self._shards[1]
 
     @property

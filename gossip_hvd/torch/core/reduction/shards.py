@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import torch
 
-from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.engine.engine import Engine
 from gossip_hvd.torch.core.operations.backend import horovod
 from gossip_hvd.torch.core.reduction.gradients import Named
 from gossip_hvd.torch.core.reduction.host_library import devices_of
@@ -27,10 +27,10 @@ def can_scatter(parameters: Sequence[torch.Tensor]) -> bool:
     return hasattr(horovod, "reduce_scatter_async_") and bool(devices_of(parameters).gpus)
 
 
-def shards_by_name(ctx: RankContext) -> dict[str, Shards]:
+def shards_by_name(engine: Engine) -> dict[str, Shards]:
     """Return those of each parameter of a model."""
     found: dict[str, Shards] = {}
-    layout, spans = ctx.layout, map(ctx.shard_of, ctx.nodes[ctx.node])
+    layout, spans = engine.layout, engine.shards
     ranges = sorted((one.start, one.stop, place) for place, own in enumerate(spans) for one in own)
     for start, stop, place in ranges:
         for index, a, b in layout.pieces(start, stop):
