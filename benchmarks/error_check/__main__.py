@@ -8,14 +8,13 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
-from statistics import geometric_mean
+from statistics import fmean, geometric_mean, median
 
 import torch
 
 from benchmarks.error_check.averaging import QUANTIZED, Averaging
 from benchmarks.error_check.kinds import JOBS, Job
 from gossip_hvd.auto.candidates import EXACT
-from gossip_hvd.auto.guards.codec_error import LIMIT
 
 NODES, ROWS, STEPS, SEEDS = 4, 32, 300, (1, 2)
 
@@ -44,12 +43,10 @@ def train(kind: Callable[[], Job], name: str, seed: int) -> tuple[float, Averagi
 
 
 def verdict(averaging: Averaging, name: str) -> str:
-    """Return what the check has said of an all-reduce, and the largest excess that it has seen."""
-    if not name:
-        return averaging.choices[-1]
-    excess, step = averaging.excesses[name], averaging.fits_from.get(name)
-    word = "refused" if excess > LIMIT else "never" if step is None else f"from step {step}"
-    return f"{word}, {excess:.2f}"
+    """Return the usual harm of an all-reduce's worst tensor, or what the job has chosen."""
+    if name:
+        return f"{median(averaging.harms):.1f}"
+    return f"{averaging.choices[-1]}, {fmean(averaging.bits):.1f} bits"
 
 
 def cells(kind: Callable[[], Job]) -> list[str]:

@@ -1,6 +1,6 @@
-"""Compares a script that names no method with Horovod, on fifteen kinds of job; needs root.
+"""Compares a script that names no method with Horovod, on eighteen kinds of job; needs root.
 
-    python -m benchmarks.kinds                       # 35 minutes on two idle cores
+    python -m benchmarks.kinds                       # an hour on two idle cores
     python -m benchmarks.kinds --kinds clicks lstm   # some of the kinds
     python -m benchmarks.kinds --save                # on a clean commit; rewrites the pages
 

@@ -10,8 +10,10 @@ from benchmarks.race.saving import RESULTS
 
 SAVED = RESULTS / "kinds" / "runs.jsonl"
 
-SEEDS = 1, 2, 3
-MORE_SEEDS = {"fit": range(1, 9), "autoencoder": range(1, 9)}
+FIRST_SEED, FIRST_SEED_OF_GOSSIP = 11, 1
+
+SEEDS = 3
+MORE_SEEDS = {"fit": 8, "autoencoder": 8}
 """For the short runs on ``NODES`` of the kinds whose loss varies by more than the limits."""
 
 SHORT, LONG = 300, 1500
@@ -31,7 +33,7 @@ FIRST_STEPS, TIMED_STEPS = 20, {HOROVOD_FP16: 4, HOROVOD: 3}
 
 
 class Kind(NamedTuple):
-    """A job's title in the table, its number of weights, and whether its checks allow gossip."""
+    """A job's title in the table, its number of weights, and whether it also gossips."""
 
     title: str
     weights: int
@@ -54,6 +56,9 @@ KINDS = {
     "autoencoder": Kind("an autoencoder, Adam", 48_496),
     "transformer": Kind("a transformer, Adam", 69_632),
     "experts": Kind("rare experts, Adam", 50_442),
+    "coefficients": Kind("raw coefficients beside a network, Adam", 52_324, may_gossip=False),
+    "muon": Kind("a noisy fit, Muon", 46_896, may_gossip=False),
+    "edge": Kind("0.9 of the stable rate, SGD with momentum", 49_344, may_gossip=False),
 }
 
 ON_OTHER_NODES = "momentum", "lstm", "autoencoder", "experts"
@@ -65,23 +70,26 @@ def on_link(entrant: str, kind: str) -> Case:
     copy_megabits = 32e-6 * KINDS[kind].weights
     rate = round(copy_megabits / (TRANSFER_OVER_COMPUTE * SLEEP), 3)
     steps = FIRST_STEPS if entrant == DEFAULT else TIMED_STEPS.get(entrant, 10)
-    return Case(entrant, SEEDS[0], steps, rate, sleep=SLEEP, task=kind)
+    return Case(entrant, FIRST_SEED, steps, rate, sleep=SLEEP, task=kind)
 
 
-def by_seed(entrant: str, kind: str, steps: int, nodes: int = NODES) -> list[Case]:
-    """Return the simulated whole runs."""
+def by_seed(
+    entrant: str, kind: str, steps: int, nodes: int = NODES, beside: str = ""
+) -> list[Case]:
+    """Return the simulated whole runs; Horovod's have the seeds of the entrant ``beside`` it."""
+    first = FIRST_SEED_OF_GOSSIP if GOSSIP in (entrant, beside) else FIRST_SEED
     seeds = MORE_SEEDS.get(kind, SEEDS) if (steps, nodes) == (SHORT, NODES) else SEEDS
-    return [Case(entrant, seed, steps, ranks=nodes, task=kind) for seed in seeds]
+    return [Case(entrant, first + i, steps, ranks=nodes, task=kind) for i in range(seeds)]
 
 
 def simulated_cases(kind: str) -> list[Case]:
     """Return all simulated runs of a kind. On two nodes gossip would send more bits, not fewer."""
     cases = []
     for nodes in (NODES, *OTHER_NODES) if kind in ON_OTHER_NODES else (NODES,):
-        runs = [(entrant, steps) for steps in LIMITS for entrant in (HOROVOD, DEFAULT)]
-        if KINDS[kind].may_gossip and nodes > 2:
-            runs += [(GOSSIP, SHORT), (GOSSIP, LONG), (HOROVOD, SHORTER)]
-        cases += [case for entrant, steps in runs for case in by_seed(entrant, kind, steps, nodes)]
+        for ours in (DEFAULT, GOSSIP) if KINDS[kind].may_gossip and nodes > 2 else (DEFAULT,):
+            runs = [(entrant, steps) for steps in LIMITS for entrant in (HOROVOD, ours)]
+            runs += [(HOROVOD, SHORTER)] * (ours == GOSSIP)
+            cases += [one for who, steps in runs for one in by_seed(who, kind, steps, nodes, ours)]
     return cases
 
 

@@ -81,9 +81,11 @@ class Job(nn.Module):
         test_rows: of the test set, if the job makes up its data.
         rate: the highest learning rate.
         max_norm: to which the gradient is clipped; 0 for no clipping.
+        mixes_values: whether the optimizer's step does, so that the default keeps 16 bits.
     """
 
     rows, test_rows, rate, max_norm = 32, 20_000, 3e-3, 0.0
+    mixes_values = False
 
     def __init__(self, node: int, nodes: int) -> None:
         super().__init__()
@@ -248,6 +250,82 @@ class RawFeatures(Job):
     def forward(self, features: Tensor, targets: Tensor) -> Tensor:
         """Return the squared error."""
         return functional.mse_loss(self.net(features), targets)
+
+
+class Coefficients(Fit):
+    """That fit with noisy labels, and three coefficients beside it; the first has a raw input."""
+
+    rate = 3e-3
+    UNITS, TRUTH = (3000.0, 1.0, 1.0), (0.0, 0.3, 0.3)
+
+    def __init__(self, node: int, nodes: int) -> None:
+        super().__init__(node, nodes)
+        self.coefficients = nn.Parameter(torch.zeros(3))
+
+    def batch(self, rows: int, generator: Generator) -> Batch:
+        """Return points with three further columns, and their noisy values."""
+        points, values = super().batch(rows, generator)
+        columns = torch.randn(rows, 3, generator=generator) * torch.tensor(self.UNITS)
+        noise = 0.1 * torch.randn(rows, generator=generator)
+        return torch.cat([points, columns], 1), values + columns @ torch.tensor(self.TRUTH) + noise
+
+    def forward(self, rows: Tensor, values: Tensor) -> Tensor:
+        """Return the squared error."""
+        return super().forward(rows[:, :3], values - rows[:, 3:] @ self.coefficients)
+
+
+class Muon(Job):
+    """A fit of a random network with noisy labels, by Muon, which whitens each gradient."""
+
+    rate, test_rows, mixes_values = 0.02, 5_000, True
+
+    def __init__(self, node: int, nodes: int) -> None:
+        super().__init__(node, nodes)
+        self.truth = torch.randn(16, 32, generator=fixed_generator()) / 4
+        self.net = perceptron(16, 48, 480, 48, 1, activation=nn.Tanh)
+        for layer in self.net[::2]:
+            layer.bias = None  # Muon takes only matrices.
+
+    def batch(self, rows: int, generator: Generator) -> Batch:
+        """Return points, and their noisy values."""
+        points = torch.randn(rows, 16, generator=generator)
+        noise = 0.03 * torch.randn(rows, generator=generator)
+        return points, (points @ self.truth).tanh().sum(1) / 4 + noise
+
+    def forward(self, points: Tensor, values: Tensor) -> Tensor:
+        """Return the squared error."""
+        return functional.mse_loss(self.net(points)[:, 0], values)
+
+    def optimizer(self) -> torch.optim.Optimizer:
+        """Return Muon."""
+        return torch.optim.Muon(self.parameters(), self.rate, weight_decay=0)
+
+
+class EdgeOfStability(Job):
+    """A linear regression by SGD with momentum, at nine tenths of the largest stable rate."""
+
+    INPUTS, OUTPUTS, MOMENTUM = 256, 192, 0.9
+    CURVATURE = 2 / OUTPUTS * (INPUTS / 4 + 1)
+    rate, test_rows = 0.9 * 2 * (1 + MOMENTUM) / CURVATURE, 4_000
+
+    def __init__(self, node: int, nodes: int) -> None:
+        super().__init__(node, nodes)
+        self.truth = torch.randn(self.INPUTS, self.OUTPUTS, generator=fixed_generator()) / 16
+        self.net = nn.Linear(self.INPUTS, self.OUTPUTS)
+
+    def batch(self, rows: int, generator: Generator) -> Batch:
+        """Return inputs between 0 and 1, and noisy targets."""
+        inputs = torch.rand(rows, self.INPUTS, generator=generator)
+        noise = 0.1 * torch.randn(rows, self.OUTPUTS, generator=generator)
+        return inputs, inputs @ self.truth + noise
+
+    def forward(self, inputs: Tensor, targets: Tensor) -> Tensor:
+        """Return the squared error."""
+        return functional.mse_loss(self.net(inputs), targets)
+
+    def optimizer(self) -> torch.optim.Optimizer:
+        """Return SGD."""
+        return torch.optim.SGD(self.parameters(), self.rate, self.MOMENTUM)
 
 
 class Experts(Job):
@@ -470,4 +548,7 @@ JOBS: dict[str, type[Job]] = {
     "experts": Experts,
     "constant_rate": ConstantRate,
     "deep_batch_norm": DeepBatchNorm,
+    "coefficients": Coefficients,
+    "muon": Muon,
+    "edge": EdgeOfStability,
 }

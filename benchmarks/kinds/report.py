@@ -30,6 +30,7 @@ from tools.tables import Tables, markdown
 
 IN_WORDS = {
     "allreduce": "no quantization",
+    "host-fp16": "fp16",
     "accurate": "7 bits",
     "accurate-4": "4 bits",
     "normalized-4": "4 bits, normalized",
@@ -42,7 +43,8 @@ LOSSES = [f"{who}, {steps:,} steps" for who in ("default", GOSSIP) for steps in 
 def loss_gap(runs: Runs, entrant: str, kind: str, steps: int, nodes: int = NODES) -> Interval:
     """Return the paired difference from Horovod's loss, in per cent of it."""
     ours, theirs = (
-        finals(runs, by_seed(one, kind, steps, nodes), "loss") for one in (entrant, HOROVOD)
+        finals(runs, by_seed(one, kind, steps, nodes, entrant), "loss")
+        for one in (entrant, HOROVOD)
     )
     return Interval.of(list(100 * (ours - theirs) / theirs.mean()))
 
@@ -98,7 +100,7 @@ def gossip_steps(runs: Runs, kind: str, nodes: int) -> float:
     The loss is taken to fall as a power of the steps. NaN if Horovod's no longer falls.
     """
     gossip, long, shorter = (
-        np.log(finals(runs, by_seed(entrant, kind, steps, nodes), "loss")).mean()
+        np.log(finals(runs, by_seed(entrant, kind, steps, nodes, GOSSIP), "loss")).mean()
         for entrant, steps in ((GOSSIP, LONG), (HOROVOD, LONG), (HOROVOD, SHORTER))
     )
     if shorter <= long:

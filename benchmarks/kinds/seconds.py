@@ -4,12 +4,24 @@ from __future__ import annotations
 
 from statistics import fmean
 
-from benchmarks.kinds.cases import FIRST_STEPS, HOROVOD_FP16, LONG, by_seed, on_link
+from benchmarks.kinds.cases import (
+    FIRST_STEPS,
+    HOROVOD_FP16,
+    LONG,
+    NODES,
+    SLEEP,
+    TRANSFER_OVER_COMPUTE,
+    by_seed,
+    on_link,
+)
 from benchmarks.papers.cases import Case, Run, Runs
 from benchmarks.papers.entrants import ALL_REDUCES, DEFAULT
 
 LAG = 16
 """A job acts on a verdict of its check within so many steps."""
+
+BIT_SECONDS = 2 * (NODES - 1) / NODES * TRANSFER_OVER_COMPUTE * SLEEP / 32
+"""What the link needs for one further bit of each weight."""
 
 
 def choices_by_step(run: Run) -> list[str]:
@@ -41,7 +53,8 @@ def settled_step(timed: Run) -> float:
 def whole_seconds(runs: Runs, case: Case) -> float:
     """Return the time of a simulated run of the default; its first steps have been measured."""
     later = (settled_step(runs[on_link(one, case.task)]) for one in later_entrants(runs[case]))
-    return float(sum(runs[on_link(DEFAULT, case.task)]["step_seconds"]) + sum(later))
+    first = sum(runs[on_link(DEFAULT, case.task)]["step_seconds"])
+    return float(first + sum(later) + BIT_SECONDS * runs[case]["further_bits"])
 
 
 def speed_up(runs: Runs, kind: str) -> float:

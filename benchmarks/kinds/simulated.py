@@ -14,6 +14,7 @@ from benchmarks.kinds.cases import GOSSIP
 from benchmarks.kinds.jobs import JOBS, Batch, Job
 from benchmarks.papers.cases import Case, Run
 from benchmarks.papers.entrants import DEFAULT
+from gossip_hvd.auto.candidates import HOST_FP16
 from gossip_hvd.auto.steps_needed import DRIFT_CORRECTION_PAYS
 from gossip_hvd.buffer.blocks import BLOCKS
 from gossip_hvd.buffer.mixing import Array
@@ -107,7 +108,8 @@ def _rate(job: Job, case: Case, step: int) -> float:
 def _all_reduce(nodes: Nodes, case: Case) -> Run:
     job, optimizer = nodes.job, nodes.job.optimizer()
     is_linear = isinstance(optimizer, torch.optim.SGD)
-    averaging = Averaging([*job.parameters()], case.ranks, is_linear=is_linear)
+    fixed = HOST_FP16 if job.mixes_values else ""
+    averaging = Averaging([*job.parameters()], case.ranks, is_linear=is_linear, fixed=fixed)
     for step in range(case.steps):
         optimizer.param_groups[0]["lr"] = _rate(job, case, step)
         if case.entrant == DEFAULT:
@@ -121,7 +123,11 @@ def _all_reduce(nodes: Nodes, case: Case) -> Run:
             torch.nn.utils.clip_grad_norm_(job.parameters(), job.max_norm)
         optimizer.step()
     choices = [(name, len([*steps])) for name, steps in groupby(averaging.choices)]
-    return {"loss": nodes.test_loss(), "choices": choices}
+    return {
+        "loss": nodes.test_loss(),
+        "choices": choices,
+        "further_bits": round(averaging.further_bits, 1),
+    }
 
 
 def _gossip(nodes: Nodes, case: Case) -> Run:

@@ -14,6 +14,7 @@ from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.auto.candidates import QUANTIZED, ExchangeConfig, HostLibrary
 from gossip_hvd.auto.evidence import EvidenceRecord
+from gossip_hvd.auto.guards.rounding import RoundingGuard
 from gossip_hvd.auto.messages import METHOD_AUTO, RECIPE_AUTO, THE_JOB
 from gossip_hvd.auto.model_group import JobTuners
 from gossip_hvd.auto.ratio_tuner import RatioTuner
@@ -96,7 +97,7 @@ class EngineFactory:
             cause = f"{facts.name} may magnify the error, since its step mixes a tensor's values"
             self.evidence.rule_out(QUANTIZED, cause)
         for tuner in self._tuners:
-            tuner.optimizer = self._optimizer_kind
+            tuner.optimizer, tuner.error_check.is_linear = self._optimizer_kind, facts.is_linear
 
     @property
     def _optimizer_kind(self) -> OptimizerKind:
@@ -152,7 +153,10 @@ class EngineFactory:
             )
 
         compiled.library()  # If it is not built, fail now and not hours later at the first loop.
-        tuner = self._new_tuner(support)
+        tuner, checks = self._new_tuner(support), setting("CHECKS") == "on"
+        evidence = self.evidence if options.is_auto_method else None
+        tuner.error_check = RoundingGuard(evidence, warns=checks, number=self._number)
+        tuner.error_check.is_linear = self.facts.is_linear
         self._tuners.add(tuner)
         if before is not None:
             tuner.take_over(before.tuner.stored())
@@ -165,7 +169,7 @@ class EngineFactory:
             staleness=options.staleness,
             progress=progress,
             tuner=tuner,
-            checks=setting("CHECKS") == "on",
+            checks=checks,
             sharded=sharded,
             corrected_model=self._corrected_model,
         )

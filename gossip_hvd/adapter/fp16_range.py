@@ -1,7 +1,7 @@
 """Says which gradients the host library can average in fp16 when ``method="auto"`` has chosen that.
 
 A tensor whose largest magnitude leaves this range on any rank is averaged in its own dtype, since
-its sum could overflow, or all its values could be rounded to zero.
+its sum could overflow, or its usual values could be rounded to zero.
 """
 
 from __future__ import annotations
@@ -10,6 +10,9 @@ from typing import Any
 
 LARGEST, SMALLEST = 65504.0, 2.0**-24
 """The range of float16."""
+
+PEAK_OVER_USUAL = 32
+"""A tensor's usual values are taken to lie so far below its peak."""
 
 
 def leaves_fp16(peaks: Any, ranks: int, predivide: float, *, divides_first: bool = False) -> Any:
@@ -21,6 +24,6 @@ def leaves_fp16(peaks: Any, ranks: int, predivide: float, *, divides_first: bool
         predivide: Horovod's ``gradient_predivide_factor``.
         divides_first: whether that division is certain, so that no sum exceeds its largest term.
     """
-    least = 4 * ranks * SMALLEST * max(1.0, predivide)
+    least = PEAK_OVER_USUAL * max(4, ranks) * SMALLEST * max(1.0, predivide)
     most = LARGEST / (2 if divides_first else 2 * ranks) * min(1.0, predivide)
     return (peaks > most) | ((peaks > 0) & (peaks < least))

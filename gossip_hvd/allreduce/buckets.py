@@ -73,6 +73,7 @@ class Buckets:
         rank: this rank.
         ranges: by the size of a node, the number of equal ranges that its ranks carry in turn.
         codecs: of the nodes' gradients and of their mean; None for exact values.
+        harmed: the tensors that travel exactly although they are large.
 
     Attributes:
         grid: the addresses of all parts.
@@ -97,14 +98,18 @@ class Buckets:
         rank: int,
         ranges: Mapping[int, int],
         codecs: tuple[Codec | None, Codec | None],
+        harmed: frozenset[int] = frozenset(),
     ) -> None:
+        self.harmed = harmed
         self.layout, self.cluster, self.rank, self.codecs = layout, cluster, rank, codecs
         (there, back), nodes = codecs, len(cluster.nodes)
         quantizes = there is not None and there.dtype is None
         self.grid = cut_into_parts(layout, nodes, ranges.values(), quantized=quantizes)
         chunks = self.grid.chunks
-        self.terms = [Part.of(layout, chunk, there) for chunk in chunks]
-        self.means = self.terms if back is there else [Part.of(layout, c, back) for c in chunks]
+        self.terms = [Part.of(layout, chunk, there, harmed) for chunk in chunks]
+        self.means = (
+            self.terms if back is there else [Part.of(layout, c, back, harmed) for c in chunks]
+        )
         self._places = {
             size: [owner(chunk, layout.nbytes, count) % size for chunk in chunks]
             for size, count in ranges.items()
@@ -190,6 +195,11 @@ class Buckets:
             by_owner = groups.setdefault((start, chunk.dtype), [[] for _ in nodes])
             by_owner[chunk.unit].append(chunk.index)
         return [self._cycle(by_owner) for by_owner in groups.values()]
+
+    @cached_property
+    def bytes_of_terms(self) -> float:
+        """What a node sends in the all-to-all, on average."""
+        return sum(part.nbytes for part in self.terms) * len(self.others) / (len(self.others) + 1)
 
     def _cycle(self, by_owner: list[list[int]]) -> Cycle:
         edges = [*map(self.edges, by_owner)]

@@ -126,7 +126,6 @@ class CollectiveRound:
         count: is told the bytes that a bucket has sent, and as many received.
     """
 
-    is_encoding = False  # The sums are queued behind all that is admitted.
     needs_polls, is_idle = False, True
 
     def __init__(
@@ -149,6 +148,10 @@ class CollectiveRound:
                 return
             self._stages.send(self._unsent.popleft(), early, is_discarded=self.is_discarded)
             self._count(cycle.sent_bytes)
+
+    def has_sums(self, *, of_means: bool) -> bool:
+        """Return True: the sums are queued behind all that is admitted."""
+        return True
 
     def start_writing(self) -> None:
         """Decode the means into the gradients; all parts are admitted."""

@@ -24,7 +24,7 @@ from gossip_hvd.buffer.compiled import library
 from gossip_hvd.buffer.memory import Bytes, Memory
 from gossip_hvd.buffer.mixing import Array, Scattered, dtype_of
 from gossip_hvd.compression.codec import FusedCodec, Side
-from gossip_hvd.compression.normalized import Normalized
+from gossip_hvd.compression.normalized import Normalized, depths
 from gossip_hvd.methods.plan import GRADIENTS
 
 
@@ -108,11 +108,13 @@ def learn(part: Part, message: Bytes, side: Side, period: int) -> None:
 
 
 def measure_term(part: Part, gradients: Memory, message: Bytes, side: Side, sums: Array) -> None:
-    """Add to ``Sum.SQUARES`` and ``Sum.ERROR`` for a message that ``encode`` has written."""
-    own = values_of(part, gradients).astype(np.float64)
+    """Add to the sender's columns of ``Sum``, for a quantized message of ``encode``."""
     with np.errstate(invalid="ignore", over="ignore"):
-        _add_squares(part, own, sums[:, Sum.SQUARES])
-        _add_squares(part, own - _received(part, message, side), sums[:, Sum.ERROR])
+        own = values_of(part, gradients).astype(np.float32, copy=False)
+        _add_squares(part, own - _floats(part, message, side), sums[:, Sum.ERROR])
+    for field, _, size, at, _ in part.pieces:
+        squares = None if side.squares is None else side.squares[at:]
+        sums[field, [Sum.NONZERO, Sum.DEPTH]] += depths(own[at : at + size], squares, part.codec)
 
 
 def measure_mean(
@@ -122,18 +124,17 @@ def measure_mean(
     received: Sequence[Bytes],
     masses: Sequence[float],
     side: Side,
+    message: Bytes,
     sums: Array,
 ) -> None:
-    """Add to ``Sum.NOISE`` and ``Sum.ERROR_OF_MEAN``; see ``average`` for the arguments."""
-    terms = [values_of(term, gradients), *(_received(term, one, side) for one in received)]
-    result, message = np.empty_like(terms[0]), np.zeros(mean.nbytes, np.uint8)
-    average(term, mean, gradients, received, masses, side, message)
+    """Add to the owner's columns of ``Sum``, for a quantized message of ``average``."""
+    terms = [values_of(term, gradients), *(_decoded(term, one, side) for one in received)]
     with np.errstate(invalid="ignore", over="ignore"):
-        mixing.mean(terms, result, masses)
-        wide = result.astype(np.float64)
+        mixing.mean(terms, result := np.empty_like(terms[0]), masses)
+        _add_squares(mean, result := result.astype(np.float32, copy=False), sums[:, Sum.SQUARES])
+        _add_squares(mean, result - _floats(mean, message, side), sums[:, Sum.ERROR_OF_MEAN])
         for one in terms:
-            _add_squares(term, one - wide, sums[:, Sum.NOISE])
-        _add_squares(mean, wide - _received(mean, message, side), sums[:, Sum.ERROR_OF_MEAN])
+            _add_squares(term, one.astype(np.float32, copy=False) - result, sums[:, Sum.NOISE])
 
 
 def is_exact(part: Part) -> bool:
@@ -179,14 +180,8 @@ def _decoded(part: Part, message: Bytes, side: Side) -> Array:
         return values.astype(dtype_of(part.chunk.dtype), copy=False)
 
 
-def _received(part: Part, message: Bytes, side: Side) -> Array:
-    """Return the values of a whole message, with its exact pieces."""
-    values = _decoded(part, message, side)
-    for piece in part.pieces:
-        if piece.exact_at >= 0:
-            exact = message[piece.exact_at :].view(values.dtype)
-            values[piece.at : piece.at + piece.size] = exact[: piece.size]
-    return values
+def _floats(part: Part, message: Bytes, side: Side) -> Array:
+    return _decoded(part, message, side).astype(np.float32, copy=False)
 
 
 def _write_exact_pieces(part: Part, gradients: Memory, out: Bytes) -> None:
@@ -203,7 +198,8 @@ def _exact_section(part: Part, message: Bytes) -> Array:
 
 def _add_squares(part: Part, values: Array, column: Array) -> None:
     for piece in part.pieces:
-        column[piece.field] += np.square(values[piece.at : piece.at + piece.size]).sum()
+        own = values[piece.at : piece.at + piece.size]
+        column[piece.field] += np.einsum("i,i", own, own)
 
 
 @cache

@@ -31,7 +31,7 @@ RANGE, FIRST_RANGE = tl.constexpr(normalized.RANGE), tl.constexpr(normalized.FIR
 EVEN_RANGE, EMPTY = tl.constexpr(normalized.EVEN_RANGE), tl.constexpr(normalized.EMPTY)
 SPIKE, WEIGHT = tl.constexpr(normalized.SPIKE), tl.constexpr(normalized.WEIGHT)
 SMALLEST, LARGEST = tl.constexpr(77 << 23), tl.constexpr(177 << 23)  # 2⁻⁵⁰, 2⁵⁰
-SMALLEST_SQUARE = tl.constexpr(27 << 23)
+SMALLEST_SQUARE, DEEPEST = tl.constexpr(27 << 23), tl.constexpr(normalized.DEEPEST << 23)
 
 
 @triton.jit
@@ -243,6 +243,18 @@ def units_of(squares):
     """Return the values' running RMS relative to the largest in their block."""
     below = tl.minimum(_block_max(squares) - squares, RANGE)
     return value_of((127 << 7) - (below >> 1) << 16)
+
+
+@triton.jit
+def depths(x, units, CODEC: tl.constexpr):
+    """Return the values' depths, as ``normalized.depths`` sums them."""
+    most: tl.constexpr = 2 if CODEC == FIVE_LEVELS else (1 << CODEC - 1) - 1
+    below = bits_of(tl.full((1, 1, 1, 1), 4 * most, tl.float32)) - (127 << 23)
+    if units is not None:
+        x = tl.div_rn(x, units)
+    sizes = tl.minimum(magnitude(x), INFINITE)
+    depth = tl.minimum(tl.maximum(_block_max(sizes) - sizes - below, 0), DEEPEST) >> 8
+    return tl.where(sizes == 0, 0, depth).to(tl.float32) * (1 / 32768)
 
 
 @triton.jit

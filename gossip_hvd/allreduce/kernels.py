@@ -9,7 +9,7 @@ the three tables that say where these lie:
     pieces      field, index in the tensor minus index in the section, start, stop, does it count
 
 A value's *number* is its address in the model divided by its bytes. An exact tensor is a piece of
-both sections, and *counts* only in the exact one: from there it is decoded and measured.
+both sections, and *counts* only in the exact one: from there it is decoded.
 """
 
 from typing import NamedTuple
@@ -20,6 +20,8 @@ import triton.language as tl
 from gossip_hvd.allreduce.kernel_codecs import (
     EXACT,
     FIVE_LEVELS,
+    HALVES,
+    depths,
     learned,
     load_floats,
     magnitude,
@@ -33,7 +35,7 @@ from gossip_hvd.allreduce.kernel_codecs import (
 from gossip_hvd.allreduce.parts import Sum
 from gossip_hvd.compression import normalized
 
-PEAK, SQUARES, ERROR, NOISE, ERROR_OF_MEAN = (tl.constexpr(column.value) for column in Sum)
+PEAK, ERROR, NONZERO, DEPTH, SQUARES, NOISE, ERROR_OF_MEAN = (tl.constexpr(c.value) for c in Sum)
 COLUMNS, STRIPE = tl.constexpr(len(Sum)), tl.constexpr(normalized.STRIPE)
 
 
@@ -124,14 +126,12 @@ def _gradients(pieces, addresses, tile, DTYPE: tl.constexpr):
 def _measure(sums, pieces, tile, x, COLUMN: tl.constexpr):
     """Add x to a column of each tensor's row; ``PEAK`` takes the largest magnitude."""
     for i in range(tile.first_piece, tile.stop_piece):
-        field, _, mask, counts = _piece(pieces, i, tile)
-        if counts:
-            cell, own = sums + field * COLUMNS + COLUMN, tl.where(mask, x, 0.0)
-            if COLUMN == PEAK:
-                peak = tl.max(magnitude(own))
-                tl.atomic_max(cell.to(tl.pointer_type(tl.int32)), peak, sem="relaxed")
-            else:
-                tl.atomic_add(cell, tl.sum(own), sem="relaxed")
+        field, _, mask, _ = _piece(pieces, i, tile)
+        cell, own = sums + field * COLUMNS + COLUMN, tl.where(mask, x, 0.0)
+        if COLUMN == PEAK:
+            tl.atomic_max(cell.to(tl.pointer_type(tl.int32)), tl.max(magnitude(own)), sem="relaxed")
+        else:
+            tl.atomic_add(cell, tl.sum(own), sem="relaxed")
 
 
 @triton.jit
@@ -175,9 +175,10 @@ def encode(
     _measure(sums, pieces, tile, x, PEAK)
     if tile.message >= 0:
         error = _send(messages + tile.message, tile, x, units, key, DTYPE, CODEC)
-        if measures:
-            _measure(sums, pieces, tile, x * x, SQUARES)
+        if CODEC != EXACT and CODEC != HALVES and (measures != 0) & tile.is_coded:
             _measure(sums, pieces, tile, error * error, ERROR)
+            _measure(sums, pieces, tile, (magnitude(x) != 0).to(tl.float32), NONZERO)
+            _measure(sums, pieces, tile, depths(x, units, CODEC), DEPTH)
 
 
 @_kernel
@@ -200,7 +201,8 @@ def average(
         total *= tl.div_rn(1.0, nodes.to(tl.float32)).to(tl.float64)
     mean = rounded(total, DTYPE)
     error = _send(messages + tile.message, tile, mean, units, key, DTYPE, CODEC)
-    if measures:
+    if CODEC != EXACT and CODEC != HALVES and (measures != 0) & tile.is_coded:
+        _measure(sums, pieces, tile, mean * mean, SQUARES)
         _measure(sums, pieces, tile, error * error, ERROR_OF_MEAN)
         noise = (own - mean) * (own - mean)
         for j in range(nodes - 1):

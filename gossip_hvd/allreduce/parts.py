@@ -1,12 +1,14 @@
 """Describes a *part*: the range of a model's gradients that one node averages, as one message.
 
 A quantized message has the codec's bytes for all values of the part. Behind them, from a multiple
-of 16 bytes on, it has the values of vectors and small tensors once more, as they lie in memory.
-These take the place of the decoded ones, so such tensors are averaged exactly.
+of 16 bytes on, it has the values of some tensors once more, as they lie in memory: of vectors, of
+small tensors, and of those that the codec would harm. These take the place of the decoded ones, so
+such tensors are averaged exactly.
 """
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple
@@ -20,19 +22,25 @@ from gossip_hvd.compression.codec import Codec, Plain
 class Sum(IntEnum):
     """The columns of a table with one row for each tensor, which the passes of a round fill.
 
+    All but the first describe the codec's section, also for a tensor that travels exactly.
+
     Attributes:
         PEAK: the largest magnitude among this rank's values; NaN if one of them is.
-        SQUARES: Σ x² over the values x that this rank has sent.
-        ERROR: Σ (x − Q(x))² over the same values.
-        NOISE: Σⱼ Σ (xⱼ − mean)² over all nodes j, in the parts that this rank has averaged.
+        ERROR: Σ (x − Q(x))² over the values x that this rank has sent.
+        NONZERO: how many of these are not zero.
+        DEPTH: the sum of their depths, as ``error_check.py`` defines them.
+        SQUARES: Σ mean² in the parts that this rank has averaged.
+        NOISE: Σⱼ Σ (xⱼ − mean)² over all nodes j, in the same parts.
         ERROR_OF_MEAN: Σ (mean − Q(mean))² in the same parts.
     """
 
     PEAK = 0
-    SQUARES = 1
-    ERROR = 2
-    NOISE = 3
-    ERROR_OF_MEAN = 4
+    ERROR = 1
+    NONZERO = 2
+    DEPTH = 3
+    SQUARES = 4
+    NOISE = 5
+    ERROR_OF_MEAN = 6
 
 
 class Piece(NamedTuple):
@@ -74,8 +82,10 @@ class Part:
     nbytes: int
 
     @classmethod
-    def of(cls, layout: Layout, chunk: Chunk, codec: Codec | None) -> Part:
-        """Return the part with these addresses; without a codec it travels exactly."""
+    def of(
+        cls, layout: Layout, chunk: Chunk, codec: Codec | None, harmed: Container[int] = ()
+    ) -> Part:
+        """Return the part with these addresses; it is exact without a codec, as ``harmed`` are."""
         width, ranges = dtype_of(chunk.dtype).itemsize, layout.pieces(chunk.start, chunk.stop)
         is_exact = [travels_exactly(layout.fields[field]) for field, _, _ in ranges]
         if codec is None or (codec.dtype is None and all(is_exact)):
@@ -86,7 +96,7 @@ class Part:
         for (field, start, stop), exact in zip(ranges, is_exact, strict=True):
             first, at = start - layout.offsets[field], start - chunk.start
             piece = Piece(field, first // width, (stop - start) // width, at // width)
-            if exact and codec.dtype is None:
+            if (exact or field in harmed) and codec.dtype is None:
                 piece = piece._replace(exact_at=nbytes + -nbytes % 16)
                 nbytes = piece.exact_at + stop - start
             pieces.append(piece)

@@ -13,7 +13,7 @@ from gossip_hvd.allreduce.buckets import Buckets
 from gossip_hvd.allreduce.parts import travels_exactly
 from gossip_hvd.allreduce.running_rms import RunningRms
 from gossip_hvd.allreduce.stages import CopyingStages, CpuStages, Stages
-from gossip_hvd.buffer.device import Device, Event
+from gossip_hvd.buffer.device import Device
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.compression.codec import Codec
@@ -34,8 +34,6 @@ class AllReducer:
     """The buckets and stages of one model on one rank; see ``Buckets`` for the arguments.
 
     Attributes:
-        measures: whether rounds fill all columns of ``Sum``. On a CPU that takes further passes.
-        sums: yields this rank's table of ``Sum``, if the last round ``measures``; otherwise None.
         stages: of the last round.
         collectives: what lets NCCL carry the messages of ``stages``; None if this rank cannot.
         order: of the buckets, once all ranks have agreed to use ``collectives``; otherwise empty.
@@ -47,16 +45,14 @@ class AllReducer:
         self._place = layout, cluster, rank, ranges
         self._buckets: dict[Codecs, Buckets] = {}
         self._key: object = None
-        self.measures = False
-        self.sums: Event | None = None
         self.stages: Stages | None = None
         self.collectives: CollectiveStages | None = None
         self.order: list[int] = []
 
-    def buckets(self, codecs: Codecs) -> Buckets:
-        """Return the model's parts under these codecs."""
-        if codecs not in self._buckets:
-            self._buckets[codecs] = Buckets(*self._place, codecs)
+    def buckets(self, codecs: Codecs, harmed: frozenset[int] = frozenset()) -> Buckets:
+        """Return the model's parts under these codecs; the tensors ``harmed`` travel exactly."""
+        if codecs not in self._buckets or self._buckets[codecs].harmed != harmed:
+            self._buckets[codecs] = Buckets(*self._place, codecs, harmed)
         return self._buckets[codecs]
 
     def stages_for(

@@ -70,6 +70,7 @@ class AllReduceRound:
         self._on_gpu: deque[tuple[Event, Callable[[], None]]] = deque()
         self._complete: deque[int] = deque()  # batches that have all their means
         self._unencoded, self._undecoded = sum(map(bool, self._carried)), len(batches)
+        self._unaveraged = len({self._batch_of[index] for index in owned})
         if buckets.shares_means:
             others = (index for index in buckets.decoded if index not in self.unadmitted)
             carrier.receive_from_siblings((index, stages.mean(index)) for index in others)
@@ -110,7 +111,7 @@ class AllReduceRound:
         self._run(partial(self._stages.average, batch), self._send_means, batch)
 
     def _send_means(self, batch: int) -> None:
-        owned = self._owned(batch)
+        owned, self._unaveraged = self._owned(batch), self._unaveraged - 1
         for index in owned:
             self._record("ready", MEANS, index)
         self._carrier.send_means((index, self._stages.mean(index)) for index in owned)
@@ -162,10 +163,9 @@ class AllReduceRound:
     def _owned(self, batch: int) -> list[int]:
         return [index for index in self._carried[batch] if index in self._buckets.owned]
 
-    @property
-    def is_encoding(self) -> bool:
-        """Whether some batch has not been encoded yet."""
-        return bool(self._unencoded)
+    def has_sums(self, *, of_means: bool) -> bool:
+        """Return whether all batches are encoded, and with ``of_means`` also averaged."""
+        return not (self._unencoded or (of_means and self._unaveraged))
 
     @property
     def awaits_gpu(self) -> bool:

@@ -81,7 +81,7 @@ class Sample:
         layout = Layout.blocks(fields)
         inner = (int(cut * layout.nbytes) // ALIGN * ALIGN for cut in cuts)
         edges = pairwise(sorted({0, *inner, layout.offsets[-1], layout.nbytes}))
-        parts = [Part.of(layout, Chunk(0, 0, *edge, dtype), codec) for edge in edges]
+        parts = [Part.of(layout, Chunk(0, 0, *edge, dtype), codec, {5}) for edge in edges]
         owners = np.full(layout.nbytes // width, -1)
         for i, (field, start) in enumerate(zip(fields, layout.offsets, strict=True)):
             owners[start // width :][: field.size] = i
@@ -140,11 +140,12 @@ class Sample:
             rows[not offset :, part.coded_bytes + -part.coded_bytes % 16 :] = 0
             for node in range(not offset, nodes):
                 host.encode(part, memories[node], side, rows[node])
-            if offset:
+            if offset and part.is_quantized:
                 host.measure_term(part, memories[0], rows[0], side, sums)
             terms = [row.copy() for row in rows[1:-1]]
             host.average(part, part, memories[0], terms, masses, side, rows[-1])
-            host.measure_mean(part, part, memories[0], terms, masses, side, sums)
+            if part.is_quantized:
+                host.measure_mean(part, part, memories[0], terms, masses, side, rows[-1], sums)
             host.decode(part, memories[0], rows[-1].copy(), side)
             host.learn(part, rows[-1], side, self.period)
         found = {"messages": messages[0], "terms": messages[1:-1], "means": messages[-1]}

@@ -46,7 +46,7 @@ class RoundInputs:
         memory: the model's; it has all gradients once backward has ended.
         key: from which this node rounds at random.
         learning_key: says which values of the running RMS are updated; equal on all nodes.
-        measures: whether all columns of ``Sum`` are filled, and not only the peaks.
+        measures: whether a quantized round fills all columns of ``Sum``, and not only the peaks.
     """
 
     memory: Memory
@@ -146,7 +146,7 @@ class CpuStages(Stages):
 
     def _encode(self, index: int, gradients: Memory) -> None:
         part, self._gradients[index] = self._buckets.terms[index], gradients
-        if self._buckets.is_quantized or self._inputs.measures:
+        if self._buckets.is_quantized:
             host.find_peaks(part, gradients, self._sums)
         if index in self._buckets.owned:
             return
@@ -156,7 +156,7 @@ class CpuStages(Stages):
             self._in_place[index] = lying
         else:
             host.encode(part, gradients, side, self.term(index))
-        if self._inputs.measures:
+        if self._inputs.measures and part.is_quantized:
             host.measure_term(part, gradients, self.term(index), side, self._sums)
 
     def average(self, batch: int) -> Event | None:
@@ -166,9 +166,9 @@ class CpuStages(Stages):
             term, mean, gradients = buckets.terms[index], buckets.means[index], self._gradients
             given = term, mean, gradients.pop(index), self.rooms_for_terms(index), self._masses
             side = self._side(index, self._inputs.key)
-            if self._inputs.measures:
-                host.measure_mean(*given, side, self._sums)
             host.average(*given, side, self.mean(index))
+            if self._inputs.measures and mean.is_quantized:
+                host.measure_mean(*given, side, self.mean(index), self._sums)
         return None
 
     def decode(self, batch: int) -> Event | None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from gossip_hvd.auto.candidates import LOSSY
-from gossip_hvd.auto.findings import QUANTIZATION_ERROR, SHUFFLED_DATA, Finding
+from gossip_hvd.auto.candidates import FIVE_LEVELS
+from gossip_hvd.auto.findings import SHUFFLED_DATA, Finding
 
 
 class Evidence(NamedTuple):
@@ -15,7 +15,7 @@ class Evidence(NamedTuple):
         is_shuffled: whether the nodes' gradients are known to differ only by noise.
         forbids_gossip: whether gossip would learn less than all-reduce, or break the script.
         ruled_out: the all-reduces that the job must not use, such as those with too few bits.
-        unproven: the lossy all-reduces of which no sample has shown yet that they fit.
+        unproven: those that it must not use yet; see ``auto/guards/rounding.py``.
     """
 
     is_shuffled: bool = False
@@ -33,7 +33,7 @@ class Evidence(NamedTuple):
         )
 
 
-NOTHING_KNOWN = Evidence(unproven=LOSSY)
+NOTHING_KNOWN = Evidence(unproven=frozenset([FIVE_LEVELS]))
 
 
 class EvidenceRecord:
@@ -76,11 +76,12 @@ class EvidenceRecord:
         """Add what a check has found."""
         if finding.topic == SHUFFLED_DATA:
             self.known = self.known._replace(is_shuffled=True)
-        elif finding.topic == QUANTIZATION_ERROR:
-            self.rule_out(frozenset(finding.too_coarse), finding.reason)
-            self.known = self.known._replace(unproven=self.known.unproven - {*finding.fitting})
         else:
             self.forbid_gossip(finding.reason)
+
+    def allow(self, name: str) -> None:
+        """Let the job try an all-reduce that was ``unproven``."""
+        self.known = self.known._replace(unproven=self.known.unproven - {name})
 
     def forbid_gossip(self, cause: str) -> None:
         """Keep the job to all-reduces; ``cause`` is a clause for the user."""

@@ -10,13 +10,8 @@ DATA_SKEW, RARE_ROWS, SHARED_UPDATES = "data skew", "rare rows", "shared updates
 SKIPPED_STEPS = "skipped steps"
 """The topic of the finding that the script skips more steps under gossip than before it."""
 
-QUANTIZATION_ERROR = "quantization error"
-"""The topic of the finding that some all-reduces have too few bits for this job, or enough."""
-
 WEIGHT_EDITS, CLIPPING = "weight edits", "clipping"
 """The topics of findings that the script changes weights or gradients as gossip cannot follow."""
-
-"""The topic of the finding that the loss falls without a floor, which gossip cannot follow."""
 
 SHUFFLED_DATA = "shuffled data"
 """The topic of the finding that the nodes' gradients differ only by noise."""
@@ -30,13 +25,8 @@ class Finding:
         topic: one of the names above.
         step: the number of gradient reductions after which it was found.
         reason: a clause for the user, such as "the nodes' data differ (correlation 0.31)".
-        too_coarse: with ``QUANTIZATION_ERROR``, all candidates with too few bits, by their keys
-            in ``ALL_REDUCES`` and ``HOST_ALL_REDUCES``. They need not include the one that runs.
-        fitting: the same for those that a sample has shown to have enough bits.
     """
 
     topic: str
     step: int
     reason: str
-    too_coarse: tuple[str, ...] = ()
-    fitting: tuple[str, ...] = ()

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
-from gossip_hvd.auto.candidates import EXACT, LOSSY, ExchangeConfig
+from gossip_hvd.auto.candidates import EXACT, ExchangeConfig
 from gossip_hvd.auto.evidence import Evidence
 from gossip_hvd.auto.probing import rounds_between_probes
 from gossip_hvd.auto.rule import BRIEF, TOLERANCE, is_notable, select
@@ -158,8 +158,6 @@ def update(state: PolicyState, review: Review) -> PolicyState:
     estimates = Estimates(review.job, state.timings)
     if state.is_first_look and not _is_evidently_slow(state, estimates):
         return _after_first_look(before)
-    if state.is_first_look and _awaits_sample(review) and state.phase is not Phase.TRIAL:
-        return replace(before, rounds_to_review=1)
     if _needs_more_steps(state, review, estimates):
         return replace(state, is_first_look=False, rounds_to_review=TRIAL)
 
@@ -233,13 +231,6 @@ def _is_evidently_slow(state: PolicyState, estimates: Estimates) -> bool:
     steps = state.timings[present]  # Its fastest rank counts, since others may only be late.
     shortest = estimates.cost(present) * min(1.0, (steps.shortest or steps.step) / steps.step)
     return shortest > EVIDENT * estimates.cost(kept) + BRIEF
-
-
-def _awaits_sample(review: Review) -> bool:
-    """Whether the first verdict on fewer bits is likely to come within a step or two."""
-    evidence = review.evidence
-    is_open = evidence.unproven == LOSSY and not evidence.ruled_out
-    return review.job.chooses_method and is_open and review.number < TRIAL
 
 
 def _after_first_look(state: PolicyState) -> PolicyState:

@@ -24,6 +24,7 @@ from itertools import compress
 from statistics import fmean
 from typing import Any, NamedTuple, cast
 
+from gossip_hvd.allreduce.error_check import ErrorCheck
 from gossip_hvd.auto import policy, saved_choice
 from gossip_hvd.auto.announcer import Announcer
 from gossip_hvd.auto.candidates import (
@@ -144,12 +145,13 @@ class Tuner(FixedOptions):
         optimizer: the kind of the model's.
         job: knows the other models; by default there are none.
         timer: by default one with the real clocks.
-        evidence: the model's; by default one that needs no sample before fewer bits are tried.
+        evidence: the model's; by default one that allows all candidates.
 
     Attributes:
         rounds: the engine's, from ``restart`` on.
         steps: of the optimizer.
         savings: of its choices so far.
+        error_check: which ``restart`` gives to the rounds.
         state: the policy's, from ``restart`` on, and only with ``auto``.
         overlaps_only_if_auto: whether this optimizer would block under ``timing="backward"``.
     """
@@ -176,7 +178,7 @@ class Tuner(FixedOptions):
         self._auto, self._ratio, self.optimizer = auto, ratio, optimizer
         self._job, self.timer = job or JobTuners(), timer or RoundTimer()
         self._job.add(self)
-        self.steps = OptimizerSteps()
+        self.steps, self.error_check = OptimizerSteps(), ErrorCheck()
         self.evidence = evidence or EvidenceRecord(Evidence())
         self._reviewed = self.evidence.known  # all ranks', at the last decision
         self._gossips = self._has_chosen = False
@@ -276,7 +278,7 @@ class Tuner(FixedOptions):
 
         All ranks must call, with nothing in flight.
         """
-        self.rounds, auto = rounds, self._auto
+        self.rounds, auto, rounds.error_check = rounds, self._auto, self.error_check
         if self._ratio is not None:
             self._ratio = self._ratio.restarted(rounds, self.timer.clock)
         if auto is None:
@@ -313,7 +315,7 @@ class Tuner(FixedOptions):
 
     def copy_for(self, plain: Mapping[str, Any], rounds: RoundRunner) -> Tuner:  # noqa: D102
         other = copy(self)
-        other.evidence = copy(self.evidence)
+        other.evidence, other.error_check = copy(self.evidence), ErrorCheck()
         other.take_over(self.stored_in(plain))
         other.restart(rounds, self.saved_in(plain))
         return other
@@ -357,16 +359,12 @@ class Tuner(FixedOptions):
 
     @property
     def may_skip_round(self) -> bool:
-        """Whether the next round needs no times; the last ones before a review always do."""
-        return self.has_short_host_steps and self._rounds_to_review > TRIAL and not self._alarm
-
-    @property
-    def has_short_host_steps(self) -> bool:
-        """Whether the job has settled on the host library, whose short steps hardly wait."""
+        """Whether the host library's steps are short, hardly wait, and no review is near."""
         usual = self.state.usual if self._chooses_method else None
-        if usual is None or self.state.present.method != HOST:
+        if usual is None or self.state.present.method != HOST or self._alarm:
             return False
-        return usual.step < SHORT_STEP and not is_notable(usual.step - usual.compute, usual.compute)
+        waits = is_notable(usual.step - usual.compute, usual.compute)
+        return usual.step < SHORT_STEP and not waits and self._rounds_to_review > TRIAL
 
     def skip_round(self) -> bool:  # noqa: D102
         if not self.may_skip_round:
@@ -387,8 +385,10 @@ class Tuner(FixedOptions):
         if device and reviews and is_timed and on_device is None:
             device.synchronize()  # The host is ahead, and would take the GPU's work for a wait.
         timer.round_begins(rounds.early, rounds.progress.cpu_seconds)
+        exact = self.error_check.exact
         yield from self._ratio.with_probes(round_) if self._ratio else round_
         timer.round_ends()
+        is_timed = is_timed and exact == self.error_check.exact  # Later rounds have other bytes.
         has_times = is_timed and on_device is None
         is_sampled = has_times and timer.keep_sample(number)
         if reviews:

@@ -96,6 +96,11 @@ class Codec(ABC):
     gain: ClassVar[float] = 1.0
 
     @property
+    def most(self) -> int:
+        """For a codec that writes integers: L, their largest magnitude."""
+        return (1 << self.bits - 1) - 1
+
+    @property
     def peaks(self) -> tuple[float, float]:
         """The range of a block's largest magnitude in which it neither vanishes nor overflows."""
         return 2.0**-100, 2.0**110

@@ -52,7 +52,7 @@ class FiveLevels(BlockCodec):
     gossips: ClassVar[bool] = False
 
     itemsize: int = 4
-    bits = 3
+    bits, most = 3, 2
 
     def fitted(self, chunks: Sequence[Chunk], layout: Layout | None = None) -> FiveLevels:
         """With blocks that fit their dtype."""

@@ -19,6 +19,7 @@
 #define LARGEST (177 << 23) /* the bits of 2^50 */
 #define SMALLEST_SQUARE (27 << 23)
 #define INFINITE (255 << 23)
+#define DEEPEST (4 << 23)
 #define STRIPE (1 << 13)
 
 #define INLINE static inline __attribute__((always_inline))
@@ -150,6 +151,30 @@ INLINE void find_largest(const int32_t *restrict x, int32_t *restrict largest) {
     FOR(i, BLOCKS * 4) four[i] = most(eight[2 * i], eight[2 * i + 1]);
     FOR(i, BLOCKS * 2) two[i] = most(four[2 * i], four[2 * i + 1]);
     FOR(i, BLOCKS) largest[i] = most(two[2 * i], two[2 * i + 1]);
+}
+
+/* Adds to `sums` the count of the values that are not zero, and their depths below their block's
+   peak divided by `ratio`. The bits of a float stand for its logarithm. `squares` may be null. */
+FAST void gossip_depths(long size, const float *x, const uint16_t *squares, float ratio,
+                        double *sums) {
+    _Alignas(64) float units[BATCH];
+    _Alignas(64) int32_t sizes[BATCH], largest[BLOCKS];
+    int32_t below = (int32_t)(bits_of(ratio) - bits_of(1.f));
+    FOR(i, BATCH) units[i] = 1;
+    for (long at = 0; at < size; at += BATCH) {
+        long n = batch_at(at, size);
+        if (squares) find_units(squares + at, n, units);
+        if (n < BATCH) memset(sizes, 0, sizeof sizes);
+        EACH sizes[i] = least((int32_t)(bits_of(x[at + i] / units[i]) & 0x7fffffff), INFINITE);
+        find_largest(sizes, largest);
+        int32_t nonzero = 0, depth = 0;
+        FOR(b, BLOCKS) FOR(k, BLOCK) {
+            int32_t own = sizes[BLOCK * b + k];
+            nonzero += own != 0;
+            depth += own ? least(most(largest[b] - own - below, 0), DEEPEST) >> 8 : 0;
+        }
+        sums[0] += nonzero, sums[1] += depth / 32768.0;
+    }
 }
 
 INLINE int32_t square_of(int32_t size) {

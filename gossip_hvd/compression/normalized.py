@@ -59,6 +59,9 @@ WEIGHT = 1 / 16
 SMALLEST, LARGEST = 2.0**-50, 2.0**50
 """|g| counts as within this range, so that no square is subnormal or infinite."""
 
+DEEPEST = 4
+"""The most octaves that count as a value's depth."""
+
 STRIPE = 1 << 13
 """Neighbouring values that take their turn together, if an update leaves some out."""
 
@@ -84,6 +87,11 @@ class Normalized(FusedCodec):
         if chunks[0].dtype == "float64":  # A block of 16 could hold values of two tensors.
             return Plain("float64")
         return Normalized(cast(BlockCodec, self.inner.fitted(chunks, layout)))
+
+    @property
+    def most(self) -> int:
+        """That of the inner codec."""
+        return self.inner.most
 
     @property
     def peaks(self) -> tuple[float, float]:
@@ -144,6 +152,18 @@ class Normalized(FusedCodec):
 
 CODECS.update({f"normalized{bits}": Normalized(Scaled(bits)) for bits in range(2, 9)})
 CODECS.update(five_levels=Normalized(FiveLevels()))
+
+
+def depths(x: Array, squares: Array | None, codec: Codec) -> Array:
+    """Return how many float32 values are not zero, and the sum of their depths.
+
+    A value's *depth* is the octaves by which x / u lies below a quarter of its block's step. The
+    values begin a block, and so do ``squares``; without these, u = 1.
+    """
+    found, running = np.zeros(2), None if squares is None else pointer(squares)
+    ratio = ctypes.c_float(4 * codec.most)
+    library().gossip_depths(ctypes.c_long(x.size), pointer(x), running, ratio, pointer(found))
+    return found
 
 
 def stored_squares(squares: Array) -> Array:

@@ -51,11 +51,6 @@ class Scaled(FusedCodec, BlockCodec):
         """With blocks that fit their dtype."""
         return Scaled(self.bits, dtype_of(chunks[0].dtype).itemsize)
 
-    @property
-    def most(self) -> int:
-        """L, the largest magnitude of an integer."""
-        return (1 << self.bits - 1) - 1
-
     def nbytes(self, size: int) -> int:
         """Bytes of a message of ``size`` values, which are whole blocks."""
         return size // self.block + size * self.bits // 8

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from typing import TYPE_CHECKING, cast
 
@@ -11,6 +11,7 @@ import numpy as np
 
 from gossip_hvd.allreduce.carrier import MEANS, TERMS, Carrier, Link
 from gossip_hvd.allreduce.compaction import DENSE
+from gossip_hvd.allreduce.error_check import ErrorCheck, Verdict
 from gossip_hvd.allreduce.parts import Sum
 from gossip_hvd.allreduce.reducer import is_out_of_range
 from gossip_hvd.allreduce.round import AllReduceRound
@@ -25,7 +26,7 @@ from gossip_hvd.engine.flights.gather import DeviceGather, Gather, gather_for
 from gossip_hvd.engine.flights.in_flight import InFlight
 from gossip_hvd.engine.flights.spec import RoundSpec
 from gossip_hvd.engine.rank_context import RankContext
-from gossip_hvd.engine.vote import Agreement, largest_over_nodes
+from gossip_hvd.engine.vote import Agreement, rows_of_nodes
 from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.delegating import Delegating
@@ -34,6 +35,8 @@ from gossip_hvd.transport.exchange import tag_of
 
 if TYPE_CHECKING:
     from gossip_hvd.allreduce.gpu_collectives import CollectiveRound
+
+Rows = Generator[Subject, None, Array]
 
 
 class Objection(Enum):
@@ -45,6 +48,8 @@ class Objection(Enum):
     """The codec cannot carry some gradient."""
     OTHER_RMS = auto()
     """The ranks differ in the running RMS, as after each has loaded its own shard of it."""
+    HARMFUL = auto()
+    """The codec would harm a tensor, which the next attempt sends exactly."""
 
 
 def is_all_reduce(method: Method, plan: Round, nodes: int) -> bool:
@@ -66,20 +71,23 @@ class GradientMean(InFlight):
 
     Args:
         spec: describes the round.
+        check: of the model's quantized rounds.
         source: has the gradients during backward; None if they are all in memory.
     """
 
-    def __init__(self, spec: RoundSpec, source: Source | None = None) -> None:
+    def __init__(self, spec: RoundSpec, check: ErrorCheck, source: Source | None = None) -> None:
         super().__init__(spec)
         ctx, (there, back), number = spec.ctx, spec.plan.stages, spec.plan.number
         self._reducer, values, seed = ctx.all_reducer, ctx.values, spec.state.seed
         codecs = named_mean_codec(there.codec_name), named_mean_codec(back.codec_name)
-        self._buckets = buckets = self._reducer.buckets(codecs)
+        harmed = check.exact if codecs[0] is not None else frozenset()
+        self._buckets = buckets = self._reducer.buckets(codecs, harmed)
+        self._check, self._measures = check, buckets.is_quantized and check.is_due
         self._stages = self._reducer.stages_for(
             buckets, there.shares, ctx.rms, values.device, values.reserve_on_device
         )
         keys = key_of(seed, number, ctx.node), key_of(seed, number, 0)
-        self._stages.begin(RoundInputs(values.memory, *keys, self._reducer.measures))
+        self._stages.begin(RoundInputs(values.memory, *keys, self._measures))
         self._carrier: Carrier | None = None
         self._round: AllReduceRound | CollectiveRound
         if self._reducer.order and self._reducer.collectives:
@@ -155,21 +163,17 @@ class GradientMean(InFlight):
         rms = np.array([ctx.rms.origin, ctx.rms.rounds]) * self.is_normalized
         peaks = sums[: len(sums) * buckets.is_quantized, Sum.PEAK]
         of_node = np.concatenate([[has_changed], rms, -rms, peaks], dtype=np.float64)
-        vote = Agreement(ctx, spec.sequence, "end backward", in_node=True)
-        tag = tag_of("vote", spec.sequence, 0)
-        yield from self._polling(vote.largest(of_node, tag, ctx.siblings, ctx.siblings), own=False)
-
-        common, peaks = np.split(of_node, [5])
+        common, peaks = np.split((yield from self._rows_of_node(of_node)).max(axis=0), [5])
+        verdict = (yield from self._judge(sums)) if self._measures else None
         notes = np.full((len(ctx.nodes), spec.note.size), -np.inf)
         notes[ctx.node] = spec.note
         misfits = buckets.is_quantized and is_out_of_range(buckets, peaks)
         offer = self._offer_collectives()
-        of_all = np.concatenate([[misfits], common, notes.ravel(), offer])
-        yield from self._polling(
-            largest_over_nodes(ctx, spec.sequence, spec.plan.stages[0], of_all)
-        )
+        judged = [*verdict.harms, verdict.noise] if verdict else []
+        of_all = np.concatenate([[misfits], common, notes.ravel(), judged, offer])
+        of_all = (yield from self._rows_of_nodes(of_all)).max(axis=0)
 
-        of_all, turns = np.split(of_all, [len(of_all) - len(offer)])
+        of_all, agreed, turns = np.split(of_all, 6 + notes.size + np.array([0, len(judged)]))
         later_first = np.argsort(turns[::-1], kind="stable")
         self._reducer.order = [] if np.inf in turns else (len(turns) - 1 - later_first).tolist()
         any_misfits, any_changed, largest, negated_least, all_notes = np.split(of_all, [1, 2, 4, 6])
@@ -180,7 +184,30 @@ class GradientMean(InFlight):
             Objection.OUT_OF_RANGE: any_misfits,
             Objection.OTHER_RMS: largest + negated_least,
         }
-        return {objection for objection, numbers in found.items() if numbers.any()}
+        objections = {objection for objection, numbers in found.items() if numbers.any()}
+        if objections or not buckets.is_quantized:
+            return objections
+        verdict = verdict and Verdict(agreed[:-1], agreed[-1])
+        return set() if self._check.accepts(verdict, buckets) else {Objection.HARMFUL}
+
+    def _judge(self, sums: Array) -> Generator[Subject, None, Verdict]:
+        """Add up the tables of all ranks; the sum may be rounded differently on each."""
+        of_node = (yield from self._rows_of_node(sums.astype(np.float64).ravel())).sum(axis=0)
+        of_all = (yield from self._rows_of_nodes(of_node)).sum(axis=0).reshape(sums.shape)
+        return Verdict.of(of_all, self._buckets, is_linear=self._check.is_linear)
+
+    def _rows_of_node(self, numbers: Array) -> Rows:
+        ctx, sequence = self.spec.ctx, self.spec.sequence
+        vote, tag = (
+            Agreement(ctx, sequence, "end backward", in_node=True),
+            tag_of("vote", sequence, 0),
+        )
+        return self._polling(vote.rows(numbers, tag, ctx.siblings, ctx.siblings), lambda one: one)
+
+    def _rows_of_nodes(self, numbers: Array) -> Rows:
+        spec = self.spec
+        steps = rows_of_nodes(spec.ctx, spec.sequence, spec.plan.stages[0], numbers)
+        return self._polling(steps, lambda _: self)
 
     def _offer_collectives(self) -> list[float]:
         """Return the turn at which backward has finished each cycle, or infinities as a refusal.
@@ -190,9 +217,8 @@ class GradientMean(InFlight):
         ctx, buckets, cycles = self.spec.ctx, self._buckets, self._buckets.cycles
         if not (cycles and (device := ctx.values.device) and device.has_collectives):
             return [math.inf] * len(cycles)
-        nodes, saved = len(ctx.nodes), self._carrier.saved_bytes if self._carrier else 0
-        terms = sum(part.nbytes for part in buckets.terms) * (nodes - 1) / nodes
-        pays = 2 * (terms - saved) >= DENSE * sum(cycle.sent_bytes for cycle in cycles)
+        terms = buckets.bytes_of_terms - (self._carrier.saved_bytes if self._carrier else 0)
+        pays = 2 * terms >= DENSE * sum(cycle.sent_bytes for cycle in cycles)
         reserve = ctx.values.reserve_on_device
         if not (pays and self._reducer.prepare_collectives(buckets, ctx.rms, device, reserve)):
             return [math.inf] * len(cycles)
@@ -204,8 +230,8 @@ class GradientMean(InFlight):
         self._record.byte_counts.received += nbytes
 
     def _sums(self) -> Generator[Subject, None, Array]:
-        """Return the table of ``Sum``, once every batch is encoded."""
-        while self._round.is_encoding:
+        """Return the table of ``Sum``, once it has all that this round sums up."""
+        while not self._round.has_sums(of_means=self._measures):
             self._advance()
             yield self
         copied = self._stages.sums()
@@ -214,10 +240,15 @@ class GradientMean(InFlight):
             yield self
         return cast(Array, copied.result)
 
-    def _polling(self, steps: Iterator[Subject], *, own: bool = True) -> Iterator[Subject]:
-        for subject in steps:
-            self._advance()
-            yield self if own else subject
+    def _polling(self, steps: Rows, subject: Callable[[Subject], Subject]) -> Rows:
+        """Run a vote while the messages go on; ``subject`` says what a timeout is to name."""
+        try:
+            while True:
+                awaited = next(steps)
+                self._advance()
+                yield subject(awaited)
+        except StopIteration as end:
+            return cast(Array, end.value)
 
     def start_applying(self) -> None:
         """See ``InFlight``."""
@@ -255,7 +286,6 @@ class GradientMean(InFlight):
         self._is_done = True
         if self.is_normalized and not self.spec.ignored:
             self.spec.ctx.rms.rounds += 1
-        self._reducer.sums = self._stages.sums() if self._reducer.measures else None
         self._stages.end()
         self._record("done", self.spec.sequence, 2)
         self.unpin_wire()

@@ -22,6 +22,7 @@ from typing import cast
 
 import numpy as np
 
+from gossip_hvd.allreduce.error_check import ErrorCheck
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.arithmetic.chunks import Buffers, SentSnapshot
 from gossip_hvd.engine.flights.backward import Source, gossips_early, why_it_blocks
@@ -85,6 +86,7 @@ class RoundRunner:
         unpruned: whether this step has yet to clear the method's arrays where weights are zero.
         one_peer: whether all segments have the peers of the first one; see ``reconfigure``.
         replaces_host: whether the exact all-reduce takes the place of a ``HostAllReduce``.
+        error_check: of quantized all-reduces; by default it measures none.
         last_plan: of the round that was sent last; None before the first.
         origin: see ``Context``.
         origin_in_flight: the origin that the last round has sent, until its notes have arrived.
@@ -105,7 +107,7 @@ class RoundRunner:
         self.progress, self.membership = progress or CallerProgress(), membership
         self.flying: list[Flight] = []
         self.early: InFlight | None = None
-        self.ctx = ctx
+        self.ctx, self.error_check = ctx, ErrorCheck()
         self.one_peer = self.replaces_host = False
         self._given_method, self._given_timing, self._bucket = method, timing, 0
         self.set_context(ctx)
@@ -116,6 +118,7 @@ class RoundRunner:
             self.progress.release(flight)
             flight.unpin_wire()
         self.ctx.late_sends.drop()
+        self.error_check.forget()
         method = self.method
         ctx.values.allocate(method)
         ctx.buffers += [
@@ -145,6 +148,7 @@ class RoundRunner:
         """Change method, timing and codec; all ranks must call, with nothing in flight."""
         if method != self.method:
             self.ctx.all_reducer.release()
+            self.error_check.forget()
         self.method, self._timing = method, timing
         self.scheduler = self.scheduler.with_method(method).with_timing(timing)
         self.ctx = self.ctx.recut(wire_dtype=wire_dtype)
@@ -281,7 +285,7 @@ class RoundRunner:
             self._unreported.add(self.sequence)
         spec = RoundSpec(ctx, method, state, plan, self.sequence, timing, note)
         if is_all_reduce(method, plan, len(ctx.nodes)):
-            return GradientMean(spec, source)
+            return GradientMean(spec, self.error_check, source)
         taken = [flight.buffers for flight in self.flying]
         return Flight(spec, next(one for one in ctx.buffers if one not in taken), source)
 

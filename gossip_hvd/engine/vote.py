@@ -34,13 +34,19 @@ class Agreement:
         self, mine: Array, tag: int, sources: Sequence[int], destinations: Sequence[int]
     ) -> Generator[Subject, None, None]:
         """Send ``mine``, and then raise each of its numbers to the largest that has come."""
+        mine[...] = (yield from self.rows(mine, tag, sources, destinations)).max(axis=0)
+
+    def rows(
+        self, mine: Array, tag: int, sources: Sequence[int], destinations: Sequence[int]
+    ) -> Generator[Subject, None, Array]:
+        """Send ``mine``, and return it with all that has come."""
         rows = np.tile(mine, (1 + len(sources), 1))
         for peer, row in zip(sources, rows[1:], strict=True):
             self._exchange.receive_direct(Message(peer, tag, row.view(np.uint8)))
         for peer in destinations:
             self._exchange.send_direct(Message(peer, tag, rows[0].view(np.uint8)))
         yield from self._until_done()
-        mine[...] = rows.max(axis=0)
+        return rows
 
     def all_gather(
         self, arrays: Mapping[int, Sequence[Bytes]], tag: int
@@ -92,15 +98,15 @@ def anywhere_in_node(ctx: RankContext, sequence: int, yes: bool) -> Generator[Su
     return bool(answer[0])
 
 
-def largest_over_nodes(
+def rows_of_nodes(
     ctx: RankContext, sequence: int, stage: Stage, numbers: Array
-) -> Generator[Subject, None, None]:
-    """Raise numbers that are equal in a node to the largest of the nodes that meet in a stage."""
+) -> Generator[Subject, None, Array]:
+    """Return numbers that are equal in a node, with those of each node that it meets in a stage."""
     tag = tag_of("note", sequence, 1, 1)
     sources = [note.peer for note in notes_to_receive(ctx, rooms_for_notes(stage, numbers), tag)]
     destinations = [note.peer for note in notes_to_send(ctx, stage, numbers, tag)]
     vote = Agreement(ctx, sequence, "end backward", in_node=False)
-    yield from vote.largest(numbers, tag, sources, destinations)
+    return (yield from vote.rows(numbers, tag, sources, destinations))
 
 
 def largest_everywhere(

@@ -230,7 +230,7 @@ def average_and_exchange(
     announce(training, gradients, variables)
     filled, _ = training.filled(gradients, variables)
     averaged = average_existing(training.average, filled, variables)
-    taped(training, averaged, variables, filled)
+    taped(training, averaged, variables)
     with tf.control_dependencies(_results_of_the_node(training, averaged)):
         training.exchange()
     return averaged

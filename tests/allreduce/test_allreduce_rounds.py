@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import numpy as np
 import pytest
 
+from gossip_hvd.allreduce.error_check import ErrorCheck, Verdict
 from gossip_hvd.allreduce.parts import Sum
 from gossip_hvd.buffer.layout import Field, Layout
-from gossip_hvd.buffer.sampling import places_of_blocks
 from gossip_hvd.engine.saving.state import checked, plain_state, set_state
-from gossip_hvd.methods import AllReduce, RotatedAllReduce, RoundedAllReduce, Schedule
+from gossip_hvd.methods import RotatedAllReduce, RoundedAllReduce, Schedule
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.simulate import Simulation, VectorSimulation
 from gossip_hvd.topology.nodes import Cluster
@@ -86,27 +88,21 @@ def test_a_matrix_is_judged_as_a_whole_if_it_lies_in_several_shards():
     assert not is_exact(averaged(Simulation(CLUSTER, FIVE_LEVELS, LAYOUT), rows), rows)[6]
 
 
-@pytest.mark.parametrize("method", [FOUR_BITS, FIVE_LEVELS, AllReduce()], ids=str)
-def test_range_error_and_noise_are_summed_up_for_each_tensor(method):
+@pytest.mark.parametrize("method", QUANTIZED, ids=str)
+def test_error_and_noise_are_summed_up_for_each_tensor(method):
     simulation, rows = Simulation(CLUSTER, method, LAYOUT), gradients()
     for engine in simulation.engines:
-        engine.ctx.all_reducer.measures = True
-    mean, exact = averaged(simulation, rows), rows.mean(axis=0)
-    tables = np.stack([engine.ctx.all_reducer.sums.wait() for engine in simulation.engines])
-    for field, sums in enumerate(tables.sum(axis=0)):
-        values = rows[:, place(field)]
-        assert tables[:, field, Sum.PEAK].max() == np.abs(values).max()
+        engine.rounds.error_check = ErrorCheck(is_on=True)
+    with mock.patch.object(Verdict, "of", wraps=Verdict.of) as judge:
+        mean, exact = averaged(simulation, rows), rows.mean(axis=0)
+    assert judge.call_count == CLUSTER.size
+    for field in MATRICES:
+        values, sums = rows[:, place(field)], judge.call_args.args[0][field]
+        assert sums[Sum.NONZERO] == 2 * values.shape[1]
         assert sums[Sum.NOISE] == pytest.approx(3 * values.var(axis=0).sum(), rel=0.1)
-        if field in EXACT or method == AllReduce():
-            assert sums[Sum.ERROR] == sums[Sum.ERROR_OF_MEAN] == 0
-            continue
-        assert sums[Sum.SQUARES] == pytest.approx(2 / 3 * np.square(values).sum(), rel=0.05)
+        assert sums[Sum.SQUARES] == pytest.approx(np.square(exact[place(field)]).sum(), rel=0.1)
         error = np.square((mean - exact)[place(field)]).sum()
         assert sums[Sum.ERROR] / 9 + sums[Sum.ERROR_OF_MEAN] == pytest.approx(error, rel=0.1)
-
-
-def test_the_check_of_the_error_samples_only_tensors_that_are_quantized():
-    assert [*places_of_blocks(dict(enumerate(SHAPES)))] == [*MATRICES]
 
 
 def test_the_ranks_of_a_node_pass_on_the_means_still_encoded():

@@ -285,11 +285,12 @@ def test_reviews_of_very_short_steps_come_every_two_seconds():
     assert run.state.rounds_to_review * run.state.usual.step == pytest.approx(2.0, rel=0.05)
 
 
-def test_no_lossy_candidate_runs_before_a_sample_has_shown_that_it_fits():
-    run = Run(link(1.0, 20.0, nodes=4), evidence=Evidence(False, True, unproven=LOSSY)).train(4)
-    run.evidence = Evidence(False, True, unproven=LOSSY - {FOUR_BITS})
-    assert run.train(200).ran[:6] == 5 * ["host"] + [FOUR_BITS]
+def test_five_levels_are_tried_only_once_the_evidence_allows_them():
+    waiting = Evidence(False, True, unproven=frozenset(["five-levels"]))
+    run = Run(link(1.0, 20.0, nodes=4), evidence=waiting).train(50)
     assert LOSSY & {*run.ran} == {FOUR_BITS}
+    run.evidence = Evidence(False, True)
+    assert run.train(200).ran[-1] == "five-levels"
 
 
 def test_without_a_verdict_on_the_data_late_machines_do_not_keep_the_job_from_fewer_bits():

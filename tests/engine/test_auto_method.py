@@ -7,7 +7,7 @@ import pytest
 from tuned_job import LAYOUT, METHOD, RECIPE, TunedJob
 
 from gossip_hvd.auto.candidates import ALL_REDUCES
-from gossip_hvd.auto.findings import DATA_SKEW, QUANTIZATION_ERROR, SHUFFLED_DATA, Finding
+from gossip_hvd.auto.findings import DATA_SKEW, SHUFFLED_DATA, Finding
 from gossip_hvd.auto.policy import TRIAL
 from gossip_hvd.auto.steps_needed import OptimizerKind
 from gossip_hvd.auto.tuner import ALARM
@@ -136,7 +136,7 @@ def test_a_finding_on_any_rank_ends_gossip_long_before_the_next_review(rank, ste
 def test_it_takes_more_bits_where_the_error_of_few_is_too_large():
     job = job_with(SLOW, SKEW).settle()
     too_coarse = tuple(name for name in ALL_REDUCES if name not in ("allreduce", "accurate"))
-    job.engines[0].tuner.take_finding(Finding(QUANTIZATION_ERROR, 9, "they are coarse", too_coarse))
+    job.engines[0].tuner.evidence.rule_out(frozenset(too_coarse), "they are coarse")
     assert job.train(2 * ALARM).settle().method == RoundedAllReduce()
     assert job.said[-1].endswith("It avoids coarse quantization, since they are coarse.")
 
@@ -217,8 +217,8 @@ def test_a_damaged_choice_is_refused():
 
 
 def test_two_optimizers_have_one_method_and_the_findings_of_both():
-    coarse = Finding(QUANTIZATION_ERROR, 6, "they are coarse", ("five-levels",))
-    first = job_with(SLOW / 2, SHUFFLED, coarse)
+    first = job_with(SLOW / 2, SHUFFLED)
+    first.engines[0].tuner.evidence.rule_out(frozenset(["five-levels"]), "they are coarse")
     second = job_with(SLOW / 2, SHUFFLED, beside=first)
     assert first.train(3 * TRIAL).method == second.method == Crossover()
     second.engines[0].tuner.take_finding(SKEW)

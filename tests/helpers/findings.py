@@ -5,18 +5,16 @@ from __future__ import annotations
 from contextlib import contextmanager
 from unittest import mock
 
-from gossip_hvd.auto.findings import QUANTIZATION_ERROR
 from gossip_hvd.auto.tuner import Tuner
 
 
 @contextmanager
 def findings():
-    """Yield a dict that gets, on rank 0, the step of the first finding of each topic of gossip."""
+    """Yield a dict that gets, on rank 0, the step of the first finding of each topic."""
     take_finding, steps = Tuner.take_finding, {}
 
     def record(tuner, finding):
-        if finding.topic != QUANTIZATION_ERROR:
-            steps.setdefault(finding.topic, finding.step)
+        steps.setdefault(finding.topic, finding.step)
         return take_finding(tuner, finding)
 
     with mock.patch.object(Tuner, "take_finding", record):

@@ -34,7 +34,11 @@ CHOICES = [["allreduce", 4], ["accurate", 100], ["five-levels", LONG - 104]]
 def made_up_runs(kind, losses):
     """Return simulated runs with these losses, by entrant and steps; other runs end at 1."""
     return {
-        case: {"loss": losses.get((case.entrant, case.steps), 1.0), "choices": CHOICES}
+        case: {
+            "loss": losses.get((case.entrant, case.steps), 1.0),
+            "choices": CHOICES,
+            "further_bits": 64,
+        }
         for case in simulated_cases(kind)
     }
 
@@ -44,6 +48,8 @@ def test_a_job_learns_and_its_copy_takes_five_steps_on_the_link(kind, monkeypatc
     torch = pytest.importorskip("torch")
     from benchmarks.kinds import jobs
 
+    if kind == "muon" and not hasattr(torch.optim, "Muon"):
+        pytest.skip("this PyTorch has no Muon")
     generator = torch.Generator().manual_seed(0)
     images = {
         "inputs": torch.randn(80, 28, 28, generator=generator),
@@ -84,7 +90,7 @@ def test_a_long_run_has_the_measured_first_steps_and_then_those_of_its_choices()
     for case in timed_cases(runs, "clicks"):
         runs[case] = {"step_seconds": seconds.get(case.entrant, [9, 1])}
     in_7_bits = 104 + LAG - FIRST_STEPS
-    ours = 3 * FIRST_STEPS + 2 * in_7_bits + (LONG - FIRST_STEPS - in_7_bits)
+    ours = 3 * FIRST_STEPS + 2 * in_7_bits + (LONG - FIRST_STEPS - in_7_bits) + 2 * 1.75
     assert speed_up(runs, "clicks") == pytest.approx(4 * LONG / ours)
 
 

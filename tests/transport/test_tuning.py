@@ -168,7 +168,7 @@ from gossip_hvd.transport.mpi import tuning
 from gossip_hvd.transport.tcp import borrowed, tcp_info
 
 vendor = ("0x8086", tuning.AMAZON)[int(os.environ["OMPI_COMM_WORLD_RANK"])]
-tuning._read_card = lambda _, name: {"device/vendor": vendor}.get(name, "")
+tuning._read_interface = lambda _, name: {"device/vendor": vendor}.get(name, "")
 with bare_job() as (world, _):
     peer = 1 - world.rank
     world.comm.Sendrecv(bytearray(18 << 20), peer, recvbuf=bytearray(18 << 20), source=peer)

@@ -18,7 +18,6 @@ from gossip_hvd.adapter.checks.slow_machines import SlowMachines
 from gossip_hvd.adapter.checks.surplus_rounds import SurplusRounds
 from gossip_hvd.auto.guards.data_skew import DataSkew
 from gossip_hvd.auto.guards.habits import BentGradients, WeightEdits
-from gossip_hvd.auto.guards.quantization_error import QuantizationError
 from gossip_hvd.auto.guards.rare_rows import RareRows
 from gossip_hvd.auto.guards.shared_updates import SharedUpdates
 from gossip_hvd.auto.sampling.check import Check
@@ -37,7 +36,6 @@ CHECKS: tuple[type[Check], ...] = (
     DataSkew,
     ShortSteps,
     RareRows,
-    QuantizationError,
     Overlap,
     SlowMachines,
     ScriptBarrier,

@@ -19,7 +19,6 @@ from gossip_hvd.auto.findings import Finding
 from gossip_hvd.auto.sampling.hyperparameters import Reading
 from gossip_hvd.auto.sampling.sampled_model import SampledModel
 from gossip_hvd.auto.sampling.samples import (
-    GradientBlocks,
     JobSample,
     Probe,
     Sample,
@@ -46,7 +45,6 @@ class Values(IntEnum):
     HYPERPARAMETERS = auto()
     STEP = auto()
     TABLES = auto()
-    BLOCKS = auto()
 
 
 class Subscriber:
@@ -96,9 +94,6 @@ class Subscriber:
 
     def on_step_call(self) -> None:
         """Under PyTorch: the program calls ``step``, which may still have to reduce gradients."""
-
-    def on_blocks(self, blocks: GradientBlocks) -> None:
-        """These are some blocks of the node's own gradient, unless the host library hides it."""
 
     def on_step(self, reading: Reading | None) -> None:
         """The optimizer steps. A gradient tape reports the same step once more."""
@@ -291,15 +286,6 @@ class StepSampler:
         """Return whether a subscriber wants these values in the step that is under way."""
         return bool(self._audience(values) and self.publish(id, values))
 
-    def will_want(self, values: Values) -> bool:
-        """Return what ``wants`` will, once the next reduction of an all-reduce is counted."""
-        before, engine = (self.rounds, self.all_reduces), self.engine
-        self.rounds, self.all_reduces = engine.reductions if engine else 0, self.chooses_method
-        try:
-            return self.wants(values)
-        finally:
-            self.rounds, self.all_reduces = before
-
     @contextmanager
     def reading(self, *values: Values) -> Iterator[None]:
         """Within it, an error removes the subscribers that need these values."""
@@ -353,10 +339,6 @@ class StepSampler:
     def step_called(self) -> None:
         """Report that the program calls the optimizer's ``step``."""
         self.publish(methodcaller("on_step_call"), "on_step_call")
-
-    def saw_blocks(self, blocks: GradientBlocks) -> None:
-        """Report some blocks of the gradient."""
-        self.publish(methodcaller("on_blocks", blocks), Values.BLOCKS)
 
     def stepping(self, reading: Reading | None = None) -> None:
         """Count a step of the optimizer, with its hyperparameters if they are wanted."""

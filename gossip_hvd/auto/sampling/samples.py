@@ -101,18 +101,6 @@ class JobSample(NamedTuple):
     directions: Floats | None = None
 
 
-class GradientBlocks(NamedTuple):
-    """Some whole blocks of a gradient, as it is before any all-reduce between nodes.
-
-    Attributes:
-        values: a row for each sampled parameter, with any loss scale.
-        sizes: the numbers of values of these parameters.
-    """
-
-    values: Floats
-    sizes: tuple[int, ...]
-
-
 class TableGradient(NamedTuple):
     """The gradient of a parameter that may be an embedding table.
 

@@ -23,13 +23,12 @@ from gossip_hvd.auto.sampling import hyperparameters
 from gossip_hvd.auto.sampling.hyperparameters import Details, Reading
 from gossip_hvd.auto.sampling.sampler import StepSampler, Values
 from gossip_hvd.auto.sampling.samples import (
-    GradientBlocks,
     Probe,
     Sample,
     TableGradient,
     is_table,
 )
-from gossip_hvd.buffer.sampling import places_in, places_of_blocks, places_of_step, spread
+from gossip_hvd.buffer.sampling import places_in, places_of_step, spread
 from gossip_hvd.job import session
 from gossip_hvd.job.collective_count import CAUSE, begin_count, end_count
 from gossip_hvd.tensorflow.keras.backend import framework
@@ -55,10 +54,8 @@ _inner: weakref.WeakKeyDictionary[Any, list[Any]] = weakref.WeakKeyDictionary()
 """For each optimizer, weak references to it and to those inside it."""
 
 
-def taped(
-    training: VariablesTraining, grads: Sequence[Any], variables: Sequence[Any], own: Sequence[Any]
-) -> None:
-    """A tape has averaged its ``own`` gradients; the round and the optimizer's step come later."""
+def taped(training: VariablesTraining, grads: Sequence[Any], variables: Sequence[Any]) -> None:
+    """A tape has averaged its gradients; the round and the optimizer's step come later."""
     sampler = training.sampler
     if not sampler.enabled:
         return
@@ -67,16 +64,14 @@ def taped(
         is_counted_first = is_traced and training.how.routes is not None
         if not is_traced:  # Only a step that is due is sampled then.
             count()
-        sampled, blocks = _sampled(training), _sampled(training, Values.BLOCKS)
+        sampled = _sampled(training)
         sample = functools.partial(_sample_gradients, sampled, grads, variables)
         found: dict[str, Any] = {"gradient": sample} if sampled else {}
-        report_blocks = _block_reporter(sampler, blocks, own, variables, found)
 
         def on_host(values: dict[str, Any]) -> bool:
             _from_tapes[sampler] = values.get("gradient")
             if is_traced and not is_counted_first:
                 count()
-            report_blocks(values)
             sampler.stepping()  # No optimizer may follow.
             return sampler.wants(Values.WEIGHTS)
 
@@ -144,7 +139,7 @@ def checked(
     with correcting(optimizer, training.model), _guarding_gossip(training, optimizer):
         result = update()
     if after_update is not None:
-        with sampler.reading(Values.STEP, Values.TABLES, Values.BLOCKS):
+        with sampler.reading(Values.STEP, Values.TABLES):
             after_update()
     return result
 
@@ -193,7 +188,7 @@ def _before_update(training: VariablesTraining, optimizer: Any) -> Any:
             details = functools.partial(_details, kept, which, int(values.pop("steps")), scaled)
             reading = Reading({name: float(rate) for name, rate in values.items()}, details)
         sampler.stepping(reading)
-        return any(map(sampler.wants, (Values.WEIGHTS, Values.STEP, Values.TABLES, Values.BLOCKS)))
+        return any(map(sampler.wants, (Values.WEIGHTS, Values.STEP, Values.TABLES)))
 
     due = _call(sampler, on_host, found)
     if not of_tape:
@@ -224,10 +219,8 @@ def _probe(
     tables = {}
     with sampler.reading(Values.TABLES):
         tables = _tables(training, grads, variables, own, found)
-    blocks = {} if of_tape else _sampled(training, Values.BLOCKS)
-    if not (sampled or blocks or _is_read(sampler, Values.TABLES)):
+    if not (sampled or _is_read(sampler, Values.TABLES)):
         return None
-    report_blocks = _block_reporter(sampler, blocks, own, variables, found)
     # A sparse gradient is sampled as zeros, and TensorFlow copies its whole table for each read.
     key = framework().key
     sparse = {key(v) for g, v in zip(grads, variables, strict=False) if _is_sliced(g)}
@@ -242,7 +235,6 @@ def _probe(
     epsilons = [float(ml_dtypes.finfo(_dtype(v)).eps) for v, _ in sampled.values()]  # type: ignore[no-untyped-call]
 
     def on_host(values: dict[str, Any]) -> bool:
-        report_blocks(values)
         gradient = _from_tapes.pop(sampler, None) if of_tape else values.get("used")
         if sampler.all_reduces:  # The averaged gradient is equal on all nodes.
             gradient = values.get("own")
@@ -468,31 +460,16 @@ def _is_read(sampler: StepSampler, values: Values) -> bool:
     return sampler.may_want(values) if framework().tracing() else sampler.wants(values)
 
 
-def _sampled(training: VariablesTraining, values: Values = Values.STEP) -> Sampled:
-    """What a probe samples in this step, or where the blocks of its gradient are."""
-    if not _is_read(training.sampler, values):
+def _sampled(training: VariablesTraining) -> Sampled:
+    """What a probe samples in this step."""
+    if not _is_read(training.sampler, Values.STEP):
         return {}
-    choose = places_of_step if values is Values.STEP else places_of_blocks
-    places = choose(_shapes(training))
+    places = places_of_step(_shapes(training))
     return {name: (training.named[name], at) for name, at in places.items()}
 
 
 def _sizes(sampled: Sampled) -> tuple[int, ...]:
     return tuple(math.prod(variable.shape) for variable, _ in sampled.values())
-
-
-def _block_reporter(
-    sampler: StepSampler,
-    blocks: Sampled,
-    grads: Sequence[Any],
-    variables: Sequence[Any],
-    found: dict[str, Any],
-) -> Callable[[dict[str, Any]], None]:
-    """Add the blocks of these gradients to ``found``; return what reports them from its values."""
-    if not (sizes := _sizes(blocks)):
-        return lambda _: None
-    found["blocks"] = functools.partial(_sample_gradients, blocks, grads, variables)
-    return lambda values: sampler.saw_blocks(GradientBlocks(values["blocks"].astype(float), sizes))
 
 
 def _leaves(optimizer: Any) -> tuple[list[Any], bool]:

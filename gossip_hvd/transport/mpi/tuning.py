@@ -182,7 +182,7 @@ def _use_of_links(links: int, given: Mapping[str, Setting], *, striped: bool) ->
     wanted = {f"btl_tcp_latency_{name}:{i}": 100 for name, i in every}
     if not striped:
         for name, i in every:
-            stripes = STRIPES if _read_card(name, "device/vendor") == AMAZON else 1
+            stripes = STRIPES if _read_interface(name, "device/vendor") == AMAZON else 1
             wanted[f"btl_tcp_bandwidth_{name}:{i}"] = _weight(name) if i < stripes else 1
         wanted |= {"pml_ob1_max_send_per_range": len(every), "btl_tcp_rndv_eager_limit": 256}
     return {
@@ -194,11 +194,11 @@ def _use_of_links(links: int, given: Mapping[str, Setting], *, striped: bool) ->
 
 def _weight(interface: str) -> int:
     """Proportional to the interface's speed, and so large that a weight of 1 gets no byte."""
-    megabits = int(_read_card(interface, "speed") or 0)
+    megabits = int(_read_interface(interface, "speed") or 0)
     return 10_000 * min(max(megabits, 1_000), 400_000)
 
 
-def _read_card(interface: str, name: str) -> str:
+def _read_interface(interface: str, name: str) -> str:
     """What Linux says of a network interface; empty if it does not know."""
     with suppress(OSError):
         return Path("/sys/class/net", interface, name).read_text().strip()

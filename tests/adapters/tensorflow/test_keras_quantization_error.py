@@ -1,4 +1,4 @@
-"""Under Keras and with a gradient tape, a job warns if its all-reduce has too few bits."""
+"""Under Keras and with a gradient tape, too few bits are mended, or warned of if named."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import pytest
 from any_keras import keras
 from rank import Rank
 from ranks import Job, on_ranks
+from scripted import scripted
 from warned import warned
 from which_keras import KERAS_2
 
@@ -37,6 +38,18 @@ def test_fit_warns_unless_it_normalizes(me: Rank) -> None:
         with warned(me, *words):
             model.fit(inputs, targets, batch_size=ROWS, shuffle=False, verbose=0)
         assert len({*me.gather(model.get_weights()[0].tobytes())}) == 1
+
+
+@on_ranks(BOTH)
+def test_fit_sends_a_harmed_kernel_exactly_if_the_job_has_chosen_its_bits(me: Rank) -> None:
+    def kernel(**options):
+        model, inputs, targets = regression(me)
+        model.compile(hvd.DistributedOptimizer(keras.optimizers.Adam(), **options), "mse")
+        model.fit(inputs, targets, batch_size=ROWS, shuffle=False, verbose=0)
+        return model.get_weights()[0]
+
+    with scripted({0: "accurate-4"}), warned(me):
+        np.testing.assert_allclose(kernel(method="auto"), kernel(method="allreduce"), atol=1e-6)
 
 
 @on_ranks(GRAPH)

@@ -1,4 +1,4 @@
-"""No lossy all-reduce makes a finite gradient infinite or a tensor zero, or runs unproven."""
+"""No lossy all-reduce makes a finite gradient infinite or a tensor zero."""
 
 from __future__ import annotations
 
@@ -19,13 +19,11 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.auto import policy
 from gossip_hvd.auto.candidates import LOSSY
 from gossip_hvd.auto.guards.data_skew import DataSkew
-from gossip_hvd.auto.guards.quantization_error import QuantizationError
 from gossip_hvd.torch.core.operations import compat
 
 pytestmark = pytest.mark.large_model
 
 JOBS = [Job(2), Job(3, "auto", 2)]
-FOR_RAW_FEATURES = frozenset({"host-fp16", "five-levels"})
 EXPONENTS = {
     torch.float16: (-3, 4),
     torch.bfloat16: (-30, 30),
@@ -164,14 +162,24 @@ def test_spikes_and_tiny_gradients_train_as_under_horovod(me: Rank) -> None:
             assert (found - expected).norm() < (1e-4 if is_exact else 0.05), (name, spike)
 
 
-class Fit:
-    """A linear fit with Adam, in which every 16th feature is ``scale`` times the others."""
+@on_ranks([Job(2)])
+def test_a_tensor_whose_usual_values_would_vanish_in_fp16_is_exact(me: Rank) -> None:
+    parameters = [nn.Parameter(torch.zeros(999)) for _ in range(2)]
+    usual = torch.randn(999, generator=torch.Generator().manual_seed(0))
+    with scripted({0: "host-fp16"}):
+        optimizer = hvd.DistributedOptimizer(torch.optim.SGD(parameters, 0.0), method="auto")
+        torch.autograd.backward([p * 1 for p in parameters], [usual.clone(), 3e-7 * usual])
+        assert torch.equal(parameters[0].grad, usual.half().float())
+        assert torch.equal(parameters[1].grad, 3e-7 * usual)
+        optimizer.step()
 
-    def __init__(self, me, scale=1.0, **options):
+
+class Fit:
+    """A linear fit with Adam."""
+
+    def __init__(self, me, **options):
         torch.manual_seed(0)
-        self.me, self.model, self.sizes = me, nn.Linear(128, 64), torch.ones(128)
-        self.sizes[::16] = scale
-        self.model.weight.data /= self.sizes
+        self.me, self.model = me, nn.Linear(128, 64)
         self.model.bias.requires_grad_(False)
         self.optimizer = torch.optim.Adam(self.model.parameters(), 1e-6)
         self.gossip = hvd.DistributedOptimizer(self.optimizer, method="auto", **options).gossip
@@ -180,7 +188,7 @@ class Fit:
     def train(self, steps):
         for _ in range(steps):
             self.optimizer.zero_grad()
-            errors = self.model(torch.randn(16, 128) * self.sizes) - torch.randn(16, 64)
+            errors = self.model(torch.randn(16, 128)) - torch.randn(16, 64)
             errors.square().mean().backward()
             self.optimizer.step()
             self.me.settle()  # The samples have arrived by the next step.
@@ -191,22 +199,13 @@ class Fit:
         return self.gossip._model.factory.evidence.known
 
 
-@on_ranks(JOBS)
-def test_the_first_steps_of_horovods_all_reduce_show_which_bits_fit(me: Rank) -> None:
-    for scale, fitting in ((1, LOSSY), (300, FOR_RAW_FEATURES)):
-        with scripted({0: "host"}):
-            run = Fit(me, scale).train(2)
-            assert run.evidence.unproven == LOSSY
-            run.train(2)
-        assert me.rank or LOSSY - run.evidence.unproven == fitting
-
-
 @on_ranks([Job(2)])
 def test_the_evidence_outlives_an_engine_and_is_saved_whole(me: Rank) -> None:
     with mock.patch.object(policy, "_next_trial", return_value=None):
-        run = Fit(me, 300).train(9)
-        found = run.evidence
-        assert found.ruled_out == LOSSY - FOR_RAW_FEATURES
+        run = Fit(me)
+        run.gossip._model.factory.evidence.rule_out(frozenset(["accurate-4"]), "a finding")
+        run.gossip._model.factory.evidence.allow("five-levels")
+        found = run.train(9).evidence
         run.model.bias.requires_grad_(True)
         engine = run.gossip._model.engine
         assert run.train(1).gossip._model.engine is not engine
@@ -221,8 +220,6 @@ def test_the_evidence_outlives_an_engine_and_is_saved_whole(me: Rank) -> None:
 def test_a_guard_that_cannot_start_forbids_what_it_guards(me: Rank) -> None:
     with mock.patch.object(DataSkew, "start", side_effect=MemoryError):
         assert Fit(me).evidence.forbids_gossip
-    with mock.patch.object(QuantizationError, "start", side_effect=MemoryError):
-        assert Fit(me).evidence.ruled_out == LOSSY
 
 
 @on_ranks([Job(2)])

@@ -22,7 +22,6 @@ from gossip_hvd.buffer.sampling import places_of_step, spread
 from gossip_hvd.torch.core.checks import mistakes
 from gossip_hvd.torch.core.checks.observers import Observed
 from gossip_hvd.torch.core.checks.sampled_values import (
-    SelectedBlocks,
     select,
     to_host,
     used_rows,
@@ -50,7 +49,6 @@ class CheckedSteps:
         self._trained = seen.parameters.exchanged
         self._has_own_gradient = False
         self._is_unread = False  # whether nobody wants any tensor of this step
-        self._blocks: SelectedBlocks | None = None  # of this rank's own gradient
         seen.sampler.read_weights = weakly(self._weights)
 
     def begins(self) -> None:
@@ -58,19 +56,6 @@ class CheckedSteps:
         if not self._sampler.count and self._sampler.may_want(Values.WEIGHTS):
             with self._sampler.reading(Values.WEIGHTS):
                 self._start = self._weights()
-
-    def spans_all_ranks(self) -> None:
-        """The host library will average the gradients of the pass that begins."""
-        self._blocks = None
-        if not self.seen.model.had_empty_round and self._sampler.will_want(Values.BLOCKS):
-            with self._sampler.reading(Values.BLOCKS):
-                self._blocks = self._new_blocks()
-
-    def leaving_for_host(self, parameters: Iterable[torch.Tensor]) -> None:
-        """The host library is about to overwrite these gradients with the mean of all ranks."""
-        if self._blocks is not None:
-            with self._sampler.reading(Values.BLOCKS):
-                self._blocks.select(parameters)
 
     def reduced_in_node(self, blocked_by: str | None) -> None:
         """No round has changed the gradients yet.
@@ -95,14 +80,6 @@ class CheckedSteps:
         if sampler.wants(Values.TABLES):
             with sampler.reading(Values.TABLES):
                 sampler.saw_tables(self._tables())
-        blocks, self._blocks = self._blocks, None
-        if sampler.wants(Values.BLOCKS):
-            with sampler.reading(Values.BLOCKS):
-                if not sampler.hides_own_gradient:
-                    blocks = self._new_blocks()
-                    blocks.select(blocks.places)
-                if blocks is not None and (found := blocks.to_host()) is not None:
-                    sampler.saw_blocks(found)
 
         self._has_own_gradient = sampler.all_reduces
         if self._has_own_gradient:  # The round will replace it by the mean of all nodes.
@@ -129,11 +106,6 @@ class CheckedSteps:
             TableGradient(name, shape, *rows, gradient.is_sparse)
             for (name, shape, gradient), rows in zip(tables, used, strict=True)
         ]
-
-    def _new_blocks(self) -> SelectedBlocks:
-        names, trained = self._parameters.names, self._parameters.exchanged
-        shards = {p: local(p) for p in names if p in trained}
-        return SelectedBlocks({p: one.shape for p, one in shards.items() if _is_real(one)})
 
     def reduced(self) -> None:
         """The gradients are those that the program gets."""

@@ -7,16 +7,15 @@ that belong together at once.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from gossip_hvd.auto.sampling.samples import Floats, GradientBlocks
-from gossip_hvd.buffer.sampling import places_in, places_of_blocks
-from gossip_hvd.torch.core.operations.dtensors import local
+from gossip_hvd.auto.sampling.samples import Floats
+from gossip_hvd.buffer.sampling import places_in
 from gossip_hvd.torch.core.operations.precision import host_float64
 
 Places = NDArray[np.int64]
@@ -51,41 +50,6 @@ def to_host(tensors: Sequence[torch.Tensor]) -> list[Floats]:
         parts = torch.split(together, [len(tensors[i]) for i in members])
         arrays.update(zip(members, (part.numpy() for part in parts), strict=True))
     return [arrays[i] for i in range(len(tensors))]
-
-
-class SelectedBlocks:
-    """Collects whole blocks of the gradients of some parameters, which may come one by one.
-
-    Args:
-        shapes: of this rank's part of each parameter that may be sampled.
-
-    Attributes:
-        places: the flat indices of the blocks of each sampled parameter.
-    """
-
-    def __init__(self, shapes: Mapping[torch.Tensor, Sequence[int]]) -> None:
-        self.places = places_of_blocks(shapes)
-        self._rows: dict[torch.Tensor, torch.Tensor] = {}
-
-    def select(self, parameters: Iterable[torch.Tensor]) -> None:
-        """Keep the blocks of these parameters' present gradients on their device."""
-        for p in filter(self.places.__contains__, parameters):
-            gradient = None if p.grad is None else _in_memory_order(local(p.grad))
-            (self._rows[p],) = select([gradient], self.places[p][None])
-
-    def to_host(self) -> GradientBlocks | None:
-        """Return all blocks; None if some are missing, or there are none."""
-        if not self._rows or len(self._rows) < len(self.places):
-            return None
-        rows = to_host([self._rows[p] for p in self.places])
-        return GradientBlocks(np.stack(rows), tuple(p.numel() for p in self.places))
-
-
-def _in_memory_order(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a view whose neighbouring values are those that a quantizer gets together."""
-    if tensor.layout != torch.strided:
-        return tensor
-    return tensor.permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
 
 
 def weight_rows(tensors: Sequence[torch.Tensor]) -> Floats:

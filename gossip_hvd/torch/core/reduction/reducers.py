@@ -11,7 +11,6 @@ import torch
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.auto.candidates import LOSSY
-from gossip_hvd.auto.guards.quantization_error import PERIOD
 from gossip_hvd.buffer.layout import Layout, bucket_bytes
 from gossip_hvd.engine.flights.backward import is_worth_predicting, why_it_blocks
 from gossip_hvd.errors import ConfigError
@@ -110,8 +109,6 @@ class Reducers:
         model, method = self._model, self._model.method
         is_plain = self._session.may_use_host and not (self.sharded or model.may_gossip)
         if not (is_plain and method.needs.replicated) or why_it_blocks(method):
-            return {}
-        if model.engine.reductions % PERIOD == 0:  # The first rank samples the node's whole mean.
             return {}
         if self._shards is None or self._shards[0] is not model.engine.layout:
             self._shards = model.engine.layout, shards_by_name(model.engine)

@@ -10,7 +10,7 @@ import sys
 import threading
 import weakref
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import compress
 from typing import Any, Protocol, cast
@@ -73,12 +73,6 @@ class Listener(Protocol):
     @property
     def keeps_layout(self) -> bool:
         """Whether the next round has the parameters of the last one."""
-
-    def spans_all_ranks(self) -> None:
-        """The host library will average the gradients of the pass that begins."""
-
-    def leaving_for_host(self, parameters: Iterable[torch.Tensor]) -> None:
-        """It is about to overwrite these gradients."""
 
     @property
     def streams(self) -> cuda.Streams | None:
@@ -190,9 +184,7 @@ class NodeReduction:
             self._bundle_again()
             self.forget_kinds()
         listener, self._shards = self._listener(), {}
-        if host and listener is not None:
-            listener.spans_all_ranks()
-        elif self._may_scatter and listener is not None and listener.keeps_layout:
+        if not host and self._may_scatter and listener is not None and listener.keeps_layout:
             self._shards = self._reducers.shards()
 
     def _bundle_again(self) -> None:
@@ -439,8 +431,6 @@ class NodeReduction:
         self._final.forget_pass()
         for launched in self._taken():
             if not launched.collected and launched.error is None:
-                if isinstance(launched.handle, tuple):  # Its result must not reach new gradients.
-                    launched.handle = hvd.without_result(launched.handle)
                 self._wait(launched)
 
     def _at_end_of_backward(self) -> None:
@@ -621,8 +611,6 @@ class NodeReduction:
         if bundle.sharded and members:
             gradients = [_without_partial_sums(members[0][1])]
         self._final.accept(members)
-        if self._host and (listener := self._listener()) is not None:
-            listener.leaving_for_host(p for _, p in members)
         parts = [(members, gradients)] if members else []
         if self._sparse and (rows := [n for n, p in members if cast(Any, p.grad).is_sparse]):
             if bundle.asked and len(bundle.members) > 1:

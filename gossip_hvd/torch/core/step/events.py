@@ -150,14 +150,6 @@ class Training:
         """Whether the next round has the parameters of the last one."""
         return not (self.parameters.resting or self.parameters.changed)
 
-    def spans_all_ranks(self) -> None:
-        """The host library will average the gradients of the pass that begins."""
-        self._checked.spans_all_ranks()
-
-    def leaving_for_host(self, parameters: Iterable[torch.Tensor]) -> None:
-        """It is about to overwrite these gradients."""
-        self._checked.leaving_for_host(parameters)
-
     @property
     def streams(self) -> Streams | None:
         """Of the GPU on which a round reads gradients during this backward; None if none does."""
