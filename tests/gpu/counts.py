@@ -12,7 +12,7 @@ with "+nccl" the default has chosen it, and gloo stands in for NCCL.
 GPT-2 is made SHRINK² times smaller, and with it every limit in bytes. So it has about as many
 tensors, chunks and batches as the real one, which SHRINK = 1 counts. The limits are TIMES times
 smaller again, as for a model that is so much larger. Each rank prints what its fourth step has
-needed, in 8 bits or fewer its eighth, and with "+nccl" one in which the default samples nothing.
+needed, in 8 bits or fewer its eighth, and with "+nccl" one in which the default times nothing.
 
     kernels      operations of PyTorch that are neither views nor allocations, copies included,
                  and launches of the all-reduce's kernels, which are counted and not run
@@ -68,7 +68,7 @@ LIMITS = [
     (device, "BATCH"),
     (batching, "MAX_BATCH"),
     *((layout, name) for name in ("LARGE", "CLUSTER", "MIN_BUCKET", "MAX_BUCKET")),
-    *((reduction, name) for name in ("BUCKET", "MAX_BUCKET")),
+    *((reduction, name) for name in ("BUCKET", "MAX_BUCKET", "SMALLEST_BUCKET")),
     *((buckets, name) for name in ("SMALLEST_PART", "LARGE_IF_QUANTIZED", "BUCKET")),
 ]
 

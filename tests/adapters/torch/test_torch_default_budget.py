@@ -11,7 +11,7 @@ from gpu.gpt2 import Gpt2
 from installed import needs
 from launch import ROOT, launch
 
-from gossip_hvd.auto.candidates import ALL_REDUCES, EXACT, FIVE_LEVELS, HOST
+from gossip_hvd.auto.candidates import ALL_REDUCES, EXACT, FIVE_LEVELS, HOST, HOST_FP16
 
 pytestmark = [
     pytest.mark.slow,
@@ -24,10 +24,11 @@ SHRINK = 16
 @needs("triton", "3.0", "the kernels of the all-reduce")
 @pytest.mark.extended(except_rows="2")
 @pytest.mark.parametrize("nodes", [2, 8])
-def test_each_of_our_all_reduces_stays_within_its_budget(nodes):
+def test_each_candidate_of_the_default_stays_within_its_budget(nodes):
     cases = [f"1:1:{name}" for name in ALL_REDUCES] + [
         f"1:1:{FIVE_LEVELS}+nccl",
         f"1:1:{HOST}+nccl",
+        f"1:1:{HOST_FP16}+nccl",
     ]
     program, environ = ROOT / "tests" / "gpu" / "counts.py", {"GLOO_SOCKET_IFNAME": "lo"}
     done = launch(

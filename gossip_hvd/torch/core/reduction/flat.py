@@ -1,4 +1,4 @@
-"""Joins many small gradients into one tensor, since a reduction has work to do for each tensor."""
+"""Joins gradients into one tensor, since a reduction and a cast have work to do for each tensor."""
 
 from __future__ import annotations
 
@@ -25,21 +25,25 @@ class FlatGradients:
 
     It is kept from step to step, since to make the view of a gradient takes longer than its copy.
 
+    Args:
+        gradients: examples.
+        dtype: to which they are cast.
+
     Attributes:
         values: that tensor.
     """
 
-    def __init__(self, gradients: Sequence[torch.Tensor]) -> None:
+    def __init__(self, gradients: Sequence[torch.Tensor], dtype: torch.dtype) -> None:
         self._shapes = [gradient.shape for gradient in gradients]
         sizes = [shape.numel() for shape in self._shapes]
-        self.values = gradients[0].new_empty(sum(sizes))
+        self.values = gradients[0].new_empty(sum(sizes), dtype=dtype)
         self._views = [*map(torch.Tensor.view, torch.split(self.values, sizes), self._shapes)]
         self._is_in_use = False  # An operation whose wait has raised may still write to it.
 
-    def fits(self, gradients: Sequence[torch.Tensor]) -> bool:
+    def fits(self, gradients: Sequence[torch.Tensor], dtype: torch.dtype) -> bool:
         """Return whether it is free, and has been made for gradients like these."""
-        values, first = self.values, gradients[0]
-        if self._is_in_use or values.dtype != first.dtype or values.device != first.device:
+        values = self.values
+        if self._is_in_use or values.dtype != dtype or values.device != gradients[0].device:
             return False
         return self._shapes == [gradient.shape for gradient in gradients]
 

@@ -619,9 +619,11 @@ class NodeReduction:
         for some, tensors in parts:
             launched = Launched(None, some, [])
             if (ranks := self._set_of(some[0][1])) is not None:
-                if self._may_flatten(bundle, tensors):
-                    if bundle.flat is None or not bundle.flat.fits(tensors):
-                        bundle.flat = FlatGradients(tensors)
+                if (dtype := self._flat_dtype(bundle, tensors)) is None:
+                    bundle.flat = None
+                else:
+                    if bundle.flat is None or not bundle.flat.fits(tensors, dtype):
+                        bundle.flat = FlatGradients(tensors, dtype)
                     bundle.flat.copy_from(tensors)
                     launched.flat, tensors = bundle.flat, [bundle.flat.values]
                 launched.prepared = [*map(self._prepare, some, tensors)]
@@ -631,10 +633,14 @@ class NodeReduction:
             bundle.launched.append(launched)
             self._under_way.append(launched)
 
-    def _may_flatten(self, bundle: Bundle, gradients: Sequence[torch.Tensor]) -> bool:
-        """Return whether these gradients travel between all ranks as one tensor."""
-        is_plain = self._host is not None and not (bundle.asked or self._has_own_compressor)
-        return is_plain and are_many_and_small(gradients)
+    def _flat_dtype(self, bundle: Bundle, gradients: Sequence[torch.Tensor]) -> torch.dtype | None:
+        """Return the dtype in which these gradients travel as one tensor; None if they do not."""
+        if self._host is None or bundle.asked or self._has_own_compressor:
+            return None
+        first, are_several = gradients[0], len(gradients) > 1
+        if self._host.fp16 and are_several and is_wider_than_fp16(first) and not first.is_complex():
+            return torch.float16
+        return first.dtype if are_many_and_small(gradients) else None
 
     @in_range(REDUCE)
     def _begin(
