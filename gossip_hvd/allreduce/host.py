@@ -112,8 +112,9 @@ def measure_term(part: Part, gradients: Memory, message: Bytes, side: Side, sums
     with np.errstate(invalid="ignore", over="ignore"):
         own = values_of(part, gradients).astype(np.float32, copy=False)
         _add_squares(part, own - _floats(part, message, side), sums[:, Sum.ERROR])
+    running = side.squares if isinstance(part.codec, Normalized) else None
     for field, _, size, at, _ in part.pieces:
-        squares = None if side.squares is None else side.squares[at:]
+        squares = None if running is None else running[at:]
         sums[field, [Sum.NONZERO, Sum.DEPTH]] += depths(own[at : at + size], squares, part.codec)
 
 

@@ -85,7 +85,7 @@ def trained(me, library, model, kind, rate, steps=STEPS, **options):
 
 
 def compare_a_drawn_job(me, seed):
-    """The job has the coarsest all-reduces of two nodes, as on the slowest links."""
+    """After its first look at Horovod's all-reduce, the job takes the coarsest of two nodes."""
     random = np.random.default_rng(seed)
     kind, widths = [*OPTIMIZERS][seed % 5], random.integers(20, 70, random.integers(3)).tolist()
     is_linear = seed % 5 < 2
@@ -95,9 +95,9 @@ def compare_a_drawn_job(me, seed):
     rate = random.uniform(0.5, 0.9) * edge if is_linear else 10 ** random.uniform(-2.5, -2)
     expected = trained(me, horovod, build(), kind, rate)
     name = str(random.choice(["accurate-4", "normalized-4"]))
-    with scripted({0: name}):
+    with scripted({0: "host", 3: name}):
         found = trained(me, hvd, build(), kind, rate)
-    assert found < 1.05 * expected, (seed, kind, widths, raw, rate, name)
+    assert found < 1.05 * expected or np.isnan(expected), (seed, kind, widths, raw, rate, name)
 
 
 @on_ranks([Job(2)])
