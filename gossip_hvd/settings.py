@@ -162,6 +162,12 @@ VARIABLES: dict[str, Variable] = {
         "the recipe of a program that names none; auto lets the job choose timing and bits",
         RECIPE_NAMES,
     ),
+    "CHOICE": Variable(
+        str,
+        None,
+        "a name that a job has printed, such as five-levels",
+        "what a job that would choose by trials takes without any",
+    ),
     "LR_CORRECTION": Variable(
         lambda text: _switch(text) == "on",
         None,

@@ -12,7 +12,8 @@ from gossip_hvd import messages
 from gossip_hvd.adapter import effects
 from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.auto.candidates import QUANTIZED, ExchangeConfig, HostLibrary
+from gossip_hvd.auto.candidates import QUANTIZED, ExchangeConfig, HostLibrary, candidates
+from gossip_hvd.auto.choices import FEW
 from gossip_hvd.auto.evidence import EvidenceRecord
 from gossip_hvd.auto.guards.rounding import RoundingGuard
 from gossip_hvd.auto.messages import METHOD_AUTO, RECIPE_AUTO, THE_JOB
@@ -28,6 +29,7 @@ from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flights.backward import why_it_blocks
 from gossip_hvd.engine.progress import ThreadProgress
 from gossip_hvd.engine.rank_context import RankContext
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.job.context import Session
 from gossip_hvd.job.transfers import report_transfer_once
 from gossip_hvd.methods import Method
@@ -192,6 +194,7 @@ class EngineFactory:
         )
         if AUTO not in asked:
             return Tuner(**common)
+        pinned = self._pinned(asked, support.host())
         auto = AutoOptions(
             method,
             asked,
@@ -200,11 +203,34 @@ class EngineFactory:
             times_peers=options.is_auto_recipe,
             why_no_merge=self._why_no_merge,
             gossip_overlaps=support.overlaps or not options.is_auto_method,
-            host=support.host,
+            # The last bits of Horovod's sums depend on when their terms were ready.
+            host=(lambda: None) if pinned and not pinned.is_host else support.host,
             number=self._number,
             savings=self._savings,
+            pinned=pinned,
         )
         return Tuner(auto, evidence=self.evidence, **common)
+
+    def _pinned(self, asked: ExchangeConfig, host: HostLibrary | None) -> ExchangeConfig | None:
+        """Return the candidate that ``GOSSIP_HVD_CHOICE`` names, if it is set.
+
+        Raises:
+            ConfigError: if this model has no such candidate.
+        """
+        name = self._options.pinned
+        if not name or self._session.roster.stays_alone:
+            return None
+        if self._method.needs.replicated:  # It has bits of its own.
+            asked = asked._replace(wire_dtype=None)
+        never_gossips = asked.method and (self._options.limit or self._why_no_merge())
+        every = candidates(asked, self._method, FEW, host)  # Nodes may yet join.
+        known = {one.name: one for one in every if not (never_gossips and one.is_gossip)}
+        if name not in known:
+            raise ConfigError(
+                f"GOSSIP_HVD_CHOICE={name!r:.100} is no candidate of this job, which has "
+                f"{', '.join(known)}. Correct or unset the environment variable."
+            )
+        return known[name]
 
     def _needs_thread(self) -> bool:
         """Return whether messages travel while the program computes, with no hooks to poll them."""

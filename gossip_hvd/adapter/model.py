@@ -221,15 +221,13 @@ class Model:
     def may_gossip(self) -> bool:
         """Whether its rounds may ever leave the nodes with different weights."""
         needs, is_alone = self.base_method.needs, self.session.roster.stays_alone
-        return needs.exchanges and not (needs.replicated or is_alone or self.options.forbids_gossip)
+        return needs.exchanges and not (needs.replicated or is_alone or self.options.limit)
 
     @property
     def has_local_steps(self) -> bool:
         """Whether nodes step with their own gradients, so that the kind of optimizer matters."""
         options = self.options
-        never_gossips = options.forbids_gossip or (
-            self.steps_later and options.is_auto_method
-        )  # a tape
+        never_gossips = options.limit or (self.steps_later and options.is_auto_method)  # a tape
         is_alone = self.session.roster.stays_alone
         return self.base_method.needs.has_local_steps and not (is_alone or never_gossips)
 
@@ -344,7 +342,7 @@ class Model:
         elif limit:
             evidence.impose(ruled_out_by_default(len(self.session.cluster.nodes)))
             evidence.impose(rounding_float64(layout))
-        if self.options.forbids_gossip:
+        if limit:
             evidence.bar_gossip("" if limit == BASELINE else NO_METHOD)
         if name in COMPRESSORS.values():
             return

@@ -133,6 +133,7 @@ class EngineOptions:
         auto_segments: whether that recipe may give all segments one peer; no option either.
         is_auto_method: whether the job chooses its method.
         limit: what limits that choice: ``DEFAULT`` forbids gossip, and ``BASELINE`` any change.
+        pinned: the value of ``GOSSIP_HVD_CHOICE``, if the job would choose by trials.
         given: which of ``timing``, ``wire_dtype`` and ``segments`` the program gives, for advice.
     """
 
@@ -154,11 +155,7 @@ class EngineOptions:
     given: tuple[str, ...] = field(default=(), compare=False, metadata={"derived": True})
     is_auto_method: bool = field(default=False, metadata={"derived": True})
     limit: str = field(default="", metadata={"derived": True})
-
-    @property
-    def forbids_gossip(self) -> bool:
-        """Whether the job chooses among all-reduces only."""
-        return bool(self.limit)
+    pinned: str = field(default="", metadata={"derived": True})
 
     @classmethod
     def names(cls) -> list[str]:
@@ -302,11 +299,23 @@ def choose(
         reason = blocks(chosen) or why_it_blocks(chosen)
         common = replace(common, timing="atc" if reason else BACKWARD)
     loud, note = bool(reason and not default), ""
-    if common.is_auto_method:
-        return chosen, common, Start(common.typed_name(chosen), AUTO, "", False)
-    if recipe == AUTO and not (AUTO in (common.timing, common.wire_dtype) or common.auto_segments):
+    has_trials = is_auto or AUTO in (common.timing, common.wire_dtype) or common.auto_segments
+    pinned = _pinned(has_trials=has_trials and common.limit != BASELINE)
+    common = replace(common, pinned=pinned)
+    if is_auto:
+        return chosen, common, Start(common.typed_name(chosen), AUTO, "", False, "", pinned)
+    if recipe == AUTO and not has_trials:
         loud, note = True, NOTHING_TO_CHOOSE
-    return chosen, common, Start(chosen.name, common.timing, reason, loud, note)
+    return chosen, common, Start(chosen.name, common.timing, reason, loud, note, pinned)
+
+
+def _pinned(*, has_trials: bool) -> str:
+    """Return the value of ``GOSSIP_HVD_CHOICE``; warn instead if there is nothing to choose."""
+    name: str = setting("CHOICE") or ""
+    if name and not has_trials:
+        text = f"GOSSIP_HVD_CHOICE={name} has no effect, since this job's options are fixed."
+        messages.warn("choice variable", text, where="rank_0", once=True)
+    return name if has_trials else ""
 
 
 def _asks_for_gossip(options: Mapping[str, Any], segments: Segments) -> bool:

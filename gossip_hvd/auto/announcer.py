@@ -77,6 +77,7 @@ class Announcer:
             baseline=self._in_words(baseline, self._method, review),
             baseline_step=seconds.get(baseline),
             trial_seconds=state.lost,
+            name=kept.name,
         )
         has_gossiped = before is not None and before.gossips
         is_gossip_relevant = state.wants_gossip or has_gossiped

@@ -113,6 +113,12 @@ class ExchangeConfig(NamedTuple):
         """The part of ``wire_dtype`` that is for weights: ``"int4"`` of ``"int4+int8"``."""
         return self.wire_dtype and self.wire_dtype.partition("+")[0]
 
+    @property
+    def name(self) -> str:
+        """The value of ``GOSSIP_HVD_CHOICE`` that stands for it."""
+        parts = self.timing, self.wire_dtype, "one-peer" * self.has_one_peer
+        return self.method or "-".join(filter(None, parts))
+
     def stored(self) -> dict[str, str | None]:
         """Return the values that a checkpoint stores, with the papers' names of timings."""
         segments = {"segments": self.segments} if self.segments else {}

@@ -47,6 +47,7 @@ class MeasuredChoice:
         baseline: the exchange with which the job has begun, such as ``"Horovod's all-reduce"``.
         baseline_step: the seconds of a step with that; None if times have changed since.
         trial_seconds: what the trials that have failed have cost so far, as an estimate.
+        name: the value of ``GOSSIP_HVD_CHOICE`` that makes the same choice without trials.
     """
 
     exchange: str
@@ -57,6 +58,7 @@ class MeasuredChoice:
     baseline: str
     baseline_step: float | None
     trial_seconds: float
+    name: str
 
 
 def describe(config: ExchangeConfig, host: str = "Horovod", own: str = "gossip") -> str:
@@ -106,21 +108,22 @@ def announcement(
         is_forced: whether no other candidate is allowed.
     """
     step = f"A step takes {in_words(choice.step)}"
+    repeat = f"For a run without trials, set GOSSIP_HVD_CHOICE={choice.name}"
     is_baseline = choice.exchange == choice.baseline
     if is_baseline and (before is None or before.exchange == choice.exchange):
         tried = "nothing that it has tried was faster" if choice.trial_seconds else ""
         reason = tried or "nothing else promises to be clearly faster"
         reason = "nothing else is allowed" if is_forced else reason
-        return f"{typed} keeps {choice.exchange}, since {reason}. {step}."
+        return f"{typed} keeps {choice.exchange}, since {reason}. {step}. {repeat}."
     weights, has_gossiped = "", before is not None and before.gossips
     if typed == METHOD_AUTO and choice.gossips != has_gossiped:
         weights = f", so the nodes' weights {'now differ' if choice.gossips else 'are equal again'}"
     if choice.baseline_step is not None and not is_baseline:
         step += f", and {in_words(choice.baseline_step)} with {choice.baseline}"
     line = f"{typed} uses {choice.exchange} from step {choice.since + 1} on{weights}. {step}."
-    if not choice.arguments:
-        return line
-    return f"{line} For a run without trials, pass {choice.arguments}{in_place_of(typed)}."
+    if choice.arguments:
+        repeat += f", or pass {choice.arguments}{in_place_of(typed)}"
+    return f"{line} {repeat}."
 
 
 def will_not_gossip(cause: str) -> str:

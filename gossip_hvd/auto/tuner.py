@@ -92,6 +92,7 @@ class AutoOptions(NamedTuple):
         host: returns the library that can average over all ranks, or None.
         number: of the model; equal on all ranks, and different for the job's successive models.
         savings: the model's account of its choices; by default a new one.
+        pinned: the candidate that runs after the first round, whatever the times and findings.
     """
 
     method: Method
@@ -104,6 +105,7 @@ class AutoOptions(NamedTuple):
     host: Callable[[], HostLibrary | None] = lambda: None
     number: int = 0
     savings: Savings | None = None
+    pinned: ExchangeConfig | None = None
 
 
 class _Ballot(NamedTuple):
@@ -176,6 +178,7 @@ class Tuner(FixedOptions):
             wire_dtype = None if auto.asked.wire_dtype == AUTO else auto.asked.wire_dtype
             auto = auto._replace(asked=auto.asked._replace(wire_dtype=wire_dtype))
         self._auto, self._ratio, self.optimizer = auto, ratio, optimizer
+        self._pinned = auto.pinned if auto else None
         self._job, self.timer = job or JobTuners(), timer or RoundTimer()
         self._job.add(self)
         self.steps, self.error_check = OptimizerSteps(), ErrorCheck()
@@ -212,7 +215,7 @@ class Tuner(FixedOptions):
     @property
     def awaits_review(self) -> bool:
         """Whether trials are under way, so that these steps say little about the job."""
-        return self._auto is not None and not self.leader.state.is_settled
+        return self._auto is not None and not (self._pinned or self.leader.state.is_settled)
 
     @property
     def slowed(self) -> bool:
@@ -378,7 +381,7 @@ class Tuner(FixedOptions):
         """Run the round that is due, time it, and review the options if that is due too."""
         rounds, timer = self.rounds, self.timer
         number, device = rounds.number, rounds.ctx.values.device
-        reviews = self._auto is not None
+        reviews = self._auto is not None and not self._pinned
         is_timed = not (device and reviews) or self._rounds_to_review <= TRIAL
         is_timed = is_timed and not self.may_skip_round
         on_device, timer.device_step = timer.device_step, None
@@ -398,6 +401,8 @@ class Tuner(FixedOptions):
             for subject in self._after_round(number):
                 rounds.poll()  # A peer may need a delayed round before it gets here.
                 yield subject
+        elif self._pinned and self.state.present != self._pinned:
+            yield from self._enter(PolicyState.start(self.state.candidates, self._pinned))
         seconds, cpu = timer.program_resumes()
         self._job.note_round(self, seconds, cpu)
 

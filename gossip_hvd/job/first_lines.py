@@ -63,6 +63,7 @@ class Start(NamedTuple):
         reason: why that is not ``"backward"``; empty if it is, or the user has chosen another.
         loud: whether the line is a warning, since an option has no effect.
         note: a sentence that follows.
+        pinned: the choice that takes the place of trials; empty if none does.
     """
 
     method: str
@@ -70,12 +71,15 @@ class Start(NamedTuple):
     reason: str
     loud: bool
     note: str = ""
+    pinned: str = ""
 
     def announce(self, nodes: int) -> None:
         """Name method and timing on rank 0, for the job's first optimizer on several nodes."""
         if nodes == 1 or is_under_run():  # ``run`` names the method itself.
             return
         how = CHOICE_EFFECTS.get(self.method) or TIMING_EFFECTS[plain_name(self.timing)]
+        if self.pinned:
+            how = f"It takes {self.pinned} without trials, by GOSSIP_HVD_CHOICE"
         method = "" if self.method == "default" else f" with method {self.method!r}"
         sentences = (
             f"training starts on {nodes} nodes{method}.",

@@ -47,7 +47,7 @@ class WholeStep(NamedTuple):
 
 def names_no_exchange(options: Mapping[str, Any]) -> bool:
     """Return whether neither these options of ``attach`` nor a variable choose the exchange."""
-    return options.keys() <= NO_EXCHANGE and not (given("METHOD") or given("RECIPE"))
+    return options.keys() <= NO_EXCHANGE and not any(map(given, ("METHOD", "RECIPE", "CHOICE")))
 
 
 def attach_new(

@@ -163,7 +163,7 @@ class StepSampler:
         self.enabled = self.exchanges or model.delegated or len(session.node_ranks) > 1
         self.count, self.steps, self.era = 0, 0, [0, 0]
         self.chooses_method = self.exchanges and model.options.is_auto_method
-        self._is_limited = model.options.forbids_gossip
+        self._is_limited = bool(model.options.limit)
         self.total = self.rounds = self.reductions_in_step = self.sparse_bytes = 0
         self.all_reduces = self.may_have_averaged = self.chooses_method
         self.hides_own_gradient = self.has_finding = self.is_resting = self.is_timed = False

@@ -78,10 +78,11 @@ def test_lines_that_have_confused_users_are_recognized(line):
 def test_each_candidate_has_one_name_of_its_own_and_options_only_as_what_to_type():
     asked = ExchangeConfig("auto", "auto", "auto", "auto")
     every = candidates(asked, Crossover(), 8, HostLibrary("Horovod"))
-    assert len({*map(describe, every)}) == len(every)
+    assert len({*map(describe, every)}) == len({one.name for one in every}) == len(every)
     for one in every:
         typed = "" if one.is_host else f"{one}" if one.method else f"method='crossover', {one}"
-        choice = MeasuredChoice(describe(one), not one.method, typed, 8, 0.1, "the first", 0.2, 0)
+        times = 8, 0.1, "the first", 0.2, 0
+        choice = MeasuredChoice(describe(one), not one.method, typed, *times, one.name)
         assert not faults_of(announcement(choice, None, METHOD_AUTO))
 
 

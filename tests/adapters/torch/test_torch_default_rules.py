@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import copy
+import os
+import re
+from unittest import mock
 
 import horovod.torch as horovod
 import pytest
@@ -98,6 +101,40 @@ def test_float64_and_determinism_give_the_bits_of_horovod(me: Rank) -> None:
                 torch.use_deterministic_algorithms(False)
         assert script.choice == HOST
         assert torch.equal(script.weights, expected)
+
+
+def trained_with(me, choice, transfer, **how):
+    with mock.patch.dict(os.environ, GOSSIP_HVD_CHOICE=choice), slow_link(1.0, transfer):
+        return Script(me, torch.optim.Adam, **how).train(12)
+
+
+@on_ranks([Job(2)])
+def test_the_printed_variable_repeats_a_choice_on_any_link(me: Rank) -> None:
+    with slow_link(1.0, 12.0) as told:
+        chosen = Script(me).train().choice
+    assert me.rank or re.findall(r"GOSSIP_HVD_CHOICE=([\w-]+)", " ".join(told))[-1] == chosen
+    of_default = dict.fromkeys([HOST, *sorted(LOSSY), "allreduce"], {})
+    of_gossip = {"backward": {"recipe": "auto"}, "delayed-int4-one-peer": {"method": "auto"}}
+    results = set()
+    for choice, how in (of_default | of_gossip).items():
+        fast, slow = (trained_with(me, choice, transfer, **how) for transfer in (1e-4, 12.0))
+        assert slow.optimizer.gossip._model.tuner.state.present.name == choice
+        assert torch.equal(fast.weights, slow.weights), choice
+        results.add(slow.weights.numpy().tobytes())
+    assert len(results) >= len(LOSSY) + len(of_gossip) + 1
+    with pytest.raises(hvd.ConfigError, match="'delayed' is no candidate.* five-levels\\."):
+        trained_with(me, "delayed", 1.0)
+
+
+@on_ranks([Job(2)])
+def test_that_variable_also_holds_after_a_checkpoint_of_another_choice(me: Rank) -> None:
+    for saved, how in (("host", {}), ("accurate-4", {}), ("delayed-int8", {"method": "auto"})):
+        old, path = trained_with(me, saved, 1.0, **how), me.new_path()
+        hvd.save_checkpoint(path, model=old.model, optimizer=old.optimizer)
+        new = trained_with(me, "accurate", 1.0, **how)
+        hvd.restore(path, model=new.model, optimizer=new.optimizer)
+        assert new.train(2).choice == "accurate"
+        assert len({*me.gather(new.weights.numpy().tobytes())}) == 1
 
 
 @on_ranks([Job(2)])
