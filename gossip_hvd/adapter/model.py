@@ -22,8 +22,9 @@ from gossip_hvd.adapter.engine_factory import EngineFactory, GossipSupport
 from gossip_hvd.adapter.first_meeting import FirstMeeting, is_broadcast_announced
 from gossip_hvd.adapter.first_rounds import FirstRounds
 from gossip_hvd.adapter.host_reduction import HostReduction
-from gossip_hvd.adapter.options import EngineOptions
+from gossip_hvd.adapter.options import DEFAULT, EngineOptions
 from gossip_hvd.adapter.skipped_steps import SkippedSteps
+from gossip_hvd.adapter.unused_gradients import UnusedGradients
 from gossip_hvd.advice import name_of
 from gossip_hvd.auto.candidates import ALL_REDUCES, LOSSY, rounding_float64, ruled_out_by_default
 from gossip_hvd.auto.messages import NO_METHOD
@@ -103,6 +104,7 @@ class Model:
         factory: builds its engines.
         is_waiting: whether a thread is waiting for an operation of the engine.
         host: says which reductions the host library makes over all ranks.
+        unused: keeps gradients exact if the script computes with them.
         at_next_reduction: functions by name, each of which is called once and may raise.
         last_merge: the weights after it, which the end of the job compares; else None.
         first_meeting: lets a broadcast take the first round back.
@@ -154,6 +156,8 @@ class Model:
             corrected_model=self.number if self.corrects_lr else None,
         )
         self.host, self._compression = HostReduction(), arguments.compression
+        may_round = options.limit == DEFAULT and not (options.pinned or current.roster.stays_alone)
+        self.unused = UnusedGradients(self.factory.evidence, is_on=may_round)
         self.merging, self._broadcasts = merging, current.service(Broadcasts)
         self.at_next_reduction: dict[str, Callable[[Model], None]] = {}
         self.first_meeting = FirstMeeting(keeps=current.world.rank == 0, steps_later=steps_later)
@@ -411,7 +415,8 @@ class Model:
         if not self.had_empty_round:
             shares, data_rank = self._weight.shares, self.session.roster.data_rank_of
             engine.samples_of = (lambda rank: shares[data_rank(rank)]) if shares else None
-            if (steps := engine.reduced(by_host=by_host)) is not None:
+            steps = engine.reduced(by_host=by_host, needs_exact=self.unused.needs_exact)
+            if steps is not None:
                 if engine.weights_pending:
                     self._keep_weights()
                 self.run(steps)

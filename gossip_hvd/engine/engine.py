@@ -140,17 +140,18 @@ class Engine:
         with self.tuner.working():
             self.rounds.end_of_backward()
 
-    def reduced(self, *, by_host: bool = True) -> Steps | None:
+    def reduced(self, *, by_host: bool = True, needs_exact: bool = False) -> Steps | None:
         """Count one more pending round; call it when the node has averaged its gradients.
 
         Args:
             by_host: whether they are the mean of all ranks, as ``HostAllReduce`` assumes. If not,
                 a round of that method is the exact all-reduce; other methods ignore this.
+            needs_exact: whether this rank objects to a quantized all-reduce of these gradients.
 
         Returns:
             The operation that runs it, if the local step needs its result; otherwise None.
         """
-        self.rounds.replaces_host = not by_host
+        self.rounds.replaces_host, self.rounds.needs_exact = not by_host, needs_exact
         with self.membership.newest():
             self._changes.notice_edit(self.replaced)
             actions = list(self.scheduler.actions("reduced"))

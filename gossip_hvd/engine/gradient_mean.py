@@ -45,7 +45,7 @@ class Objection(Enum):
     CHANGED = auto()
     """Backward has raised, or has changed a gradient after it was read."""
     OUT_OF_RANGE = auto()
-    """The codec cannot carry some gradient."""
+    """The codec cannot carry some gradient, or a rank needs the exact mean."""
     OTHER_RMS = auto()
     """The ranks differ in the running RMS, as after each has loaded its own shard of it."""
     HARMFUL = auto()
@@ -150,7 +150,7 @@ class GradientMean(InFlight):
         spec = self.spec
         return bool(spec.rules.starts_in_backward or self._buckets.is_quantized or spec.note.size)
 
-    def objections(self) -> Generator[Subject, None, set[Objection]]:
+    def objections(self, needs_exact: bool) -> Generator[Subject, None, set[Objection]]:
         """Return those of any rank, and exchange the method's notes; all chunks are admitted.
 
         The ranks of a node vote first, since a tensor may lie in the shards of several. The
@@ -162,12 +162,14 @@ class GradientMean(InFlight):
         # The ranks agree on the largest of each number, so a negated one gives the least.
         rms = np.array([ctx.rms.origin, ctx.rms.rounds]) * self.is_normalized
         peaks = sums[: len(sums) * buckets.is_quantized, Sum.PEAK]
-        of_node = np.concatenate([[has_changed], rms, -rms, peaks], dtype=np.float64)
-        common, peaks = np.split((yield from self._rows_of_node(of_node)).max(axis=0), [5])
+        of_node = np.concatenate([[needs_exact, has_changed], rms, -rms, peaks], dtype=np.float64)
+        of_node = (yield from self._rows_of_node(of_node)).max(axis=0)
         verdict = (yield from self._judge(sums)) if self._measures else None
+
+        any_needs_exact, common, peaks = np.split(of_node, [1, 6])
         notes = np.full((len(ctx.nodes), spec.note.size), -np.inf)
         notes[ctx.node] = spec.note
-        misfits = buckets.is_quantized and is_out_of_range(buckets, peaks)
+        misfits = buckets.is_quantized and (any_needs_exact[0] or is_out_of_range(buckets, peaks))
         offer = self._offer_collectives()
         judged = [*verdict.harms, verdict.noise] if verdict else []
         of_all = np.concatenate([[misfits], common, notes.ravel(), judged, offer])

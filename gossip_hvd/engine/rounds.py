@@ -87,6 +87,7 @@ class RoundRunner:
         one_peer: whether all segments have the peers of the first one; see ``reconfigure``.
         replaces_host: whether the exact all-reduce takes the place of a ``HostAllReduce``.
         error_check: of quantized all-reduces; by default it measures none.
+        needs_exact: whether this rank has all ranks repeat a quantized all-reduce exactly.
         last_plan: of the round that was sent last; None before the first.
         origin: see ``Context``.
         origin_in_flight: the origin that the last round has sent, until its notes have arrived.
@@ -108,7 +109,7 @@ class RoundRunner:
         self.flying: list[Flight] = []
         self.early: InFlight | None = None
         self.ctx, self.error_check = ctx, ErrorCheck()
-        self.one_peer = self.replaces_host = False
+        self.one_peer = self.replaces_host = self.needs_exact = False
         self._given_method, self._given_timing, self._bucket = method, timing, 0
         self.set_context(ctx)
 
@@ -241,7 +242,7 @@ class RoundRunner:
         """Finish an all-reduce; all ranks discard and repeat it as long as one of them objects."""
         plan, keeps_rms, has_shared_rms = mean.spec.plan, mean.is_normalized, False
         mean.admit_remaining()
-        while mean.needs_vote and (objections := (yield from mean.objections())):
+        while mean.needs_vote and (objections := (yield from mean.objections(self.needs_exact))):
             yield from self._finish_without_applying(mean)
             if Objection.OTHER_RMS in objections:
                 if has_shared_rms:

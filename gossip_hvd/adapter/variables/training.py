@@ -153,6 +153,7 @@ class VariablesTraining:
         self.sampler, self.checks = observe_steps(self.model)
         self.overlap: BackwardOverlap | None = None
         self._merged_at = self._equal_at = 0
+        self._steps_at_reduction = -1  # of the optimizer that a tape feeds
         self._in_order = self._has_all_reduced = self._was_by_host = False
         self._support = GossipSupport(overlaps=False)
         self._differing: set[int] = set()  # gradients that only some ranks had
@@ -611,6 +612,11 @@ class VariablesTraining:
     def _reduced(self) -> None:
         if self.framework.is_deterministic():
             self.model.keep_first_choice()
+        if self.owner == "tape":
+            unused = self.model.unused
+            if self._steps_at_reduction == unused.steps:
+                unused.count()
+            self._steps_at_reduction = unused.steps
         self.model.reduced()
         self._count_step()
 

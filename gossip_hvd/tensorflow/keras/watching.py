@@ -52,6 +52,7 @@ from gossip_hvd.tensorflow.keras.saved_replica import (
 )
 from gossip_hvd.tensorflow.keras.scored import with_scored_weights
 from gossip_hvd.tensorflow.keras.steps import outside_the_trace
+from gossip_hvd.tensorflow.keras.tape_steps import after_plain_step
 from gossip_hvd.tensorflow.keras.train_function import forget_train_function
 from gossip_hvd.tensorflow.keras.unaveraged import check_step, is_meant_to_meet
 from gossip_hvd.tensorflow.keras.uneven import report_length
@@ -142,6 +143,8 @@ def _watch(version: Keras3) -> None:
         _wrap(kind, "build", after=mark_held)
     _wrap(keras.optimizers.Optimizer, "apply", after=framework().untraced(check_step))
     follow_plain_steps(keras.optimizers.Optimizer, "apply")
+    for kind in (keras.optimizers.Optimizer, keras.optimizers.LossScaleOptimizer):
+        _wrap(kind, "apply", after=framework().untraced(after_plain_step))
 
 
 def _watch_keras_2(version: Keras2) -> None:
@@ -152,8 +155,10 @@ def _watch_keras_2(version: Keras2) -> None:
         _wrap(kind, build, after=untraced(lambda one, var_list: version.note_built(one, var_list)))
         _wrap(kind, "apply_gradients", after=untraced(check_step))
         follow_plain_steps(kind, "apply_gradients")
+        _wrap(kind, "apply_gradients", after=untraced(after_plain_step))
     for kind in version.keras.mixed_precision.LossScaleOptimizer.__subclasses__():
         _wrap(kind, "__init__", after=take_over)
+        _wrap(kind, "apply_gradients", after=untraced(after_plain_step))
     _wrap(sys.modules[model.__module__].data_adapter.DataHandler, "__init__", after=_build_model)
     counters = model._maybe_load_initial_counters_from_ckpt
     model._maybe_load_initial_counters_from_ckpt = lambda self, steps, initial_epoch: counters(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
-from importlib import import_module
 from unittest import mock
 
 import numpy as np
@@ -16,7 +15,6 @@ from warned import warned
 from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
-from gossip_hvd.auto.candidates import QUANTIZED
 from gossip_hvd.engine.rounds import RoundRunner
 
 pytestmark = [pytest.mark.default_method, pytest.mark.oldest]
@@ -139,24 +137,3 @@ def test_the_default_keeps_one_model_where_method_auto_gossips(me: Rank) -> None
             run.fit(50, epochs=2, callbacks=[recorder], validation_data=HELD_OUT)
         assert ("crossover" in methods) == bool(options)
         assert run.is_same([seen, run.weights])
-
-
-@on_ranks(BOTH)
-def test_few_bits_need_an_optimizer_that_treats_each_value_by_itself(me: Rank) -> None:
-    for name in ("Muon", "Adafactor", "RMSprop", "Lion"):
-        if kind := getattr(keras.optimizers, name, None):
-            (run := Training(me, kind())).fit(1)
-            ruled_out = run.model.optimizer.gossip._model.factory.evidence.known.ruled_out
-            assert (ruled_out >= QUANTIZED) == (name in ("Muon", "Adafactor")), name
-
-
-@on_ranks(GRAPH)
-def test_with_op_determinism_no_clock_chooses_the_all_reduce(me: Rank) -> None:
-    config = import_module("tensorflow.python.framework.config")
-    config.enable_op_determinism()
-    try:
-        with gossip_pays() as (methods, _):
-            Training(me).fit(30)
-    finally:
-        config.disable_op_determinism()
-    assert len({*methods}) == 1, methods

@@ -137,22 +137,87 @@ def test_that_variable_also_holds_after_a_checkpoint_of_another_choice(me: Rank)
         assert len({*me.gather(new.weights.numpy().tobytes())}) == 1
 
 
+def exact_gradient(me, script):
+    """Run one backward pass; return whether its average is exact, as only that of two ranks is."""
+    loss, first = script.loss(), script.model[0].weight
+    (own,) = torch.autograd.grad(loss, first, retain_graph=True)
+    loss.backward()
+    return torch.equal(first.grad, torch.tensor(me.gather(own.tolist())).mean(0))
+
+
 @on_ranks([Job(2)])
-def test_a_line_search_gets_exact_gradients(me: Rank) -> None:
-    for clearing in ("optimizer", "model"):
+def test_the_gradient_after_an_unused_one_is_exact_and_two_are_a_habit(me: Rank) -> None:
+    clearings = (
+        (torch.optim.SGD, lambda script: script.optimizer.zero_grad()),
+        (torch.optim.SGD, lambda script: script.model.zero_grad(set_to_none=False)),
+        (Whitening, lambda script: script.model.zero_grad()),  # in fp16
+    )
+    for kind, clear in clearings:
         with slow_link(1.0, 12.0):
-            script = Script(me).train()
-            assert script.choice in QUANTIZED
-            for _ in range(24):
-                getattr(script, clearing).zero_grad()
-                script.loss().backward()
-                script.optimizer.synchronize()
+            script, are_exact = Script(me, kind).train(), []
+            for steps in (False, True, True, False, *[True] * 17):
+                clear(script)
+                are_exact.append(exact_gradient(me, script))
+                if steps:
+                    script.optimizer.step()
+        assert are_exact == [False, True, False, False, *[True] * 17]
         assert script.choice not in LOSSY
+
+
+@on_ranks([Job(2), Job(3, "auto", 2)])
+def test_one_rank_that_finds_the_habit_gives_all_ranks_the_exact_mean(me: Rank) -> None:
+    with mock.patch.dict(os.environ, GOSSIP_HVD_CHOICE="accurate-4"):
+        script = Script(me).train(2)
+    expected = Script(me, method="allreduce")
+    expected.model.load_state_dict(script.model.state_dict())
+    expected.random.set_state(script.random.get_state())
+    if me.rank == 1:
+        unused = script.optimizer.gossip._model.unused
+        unused.is_on = True
+        unused.keep_exact()
+    assert torch.equal(script.train(2).weights, expected.train(2).weights)
+
+
+def search(script, library, lbfgs):
+    """Let L-BFGS minimize the loss of one batch on each rank."""
+    state = script.random.get_state()
+
+    def closure():
+        script.random.set_state(state)
+        script.optimizer.zero_grad()
+        (loss := script.loss()).backward()
+        script.optimizer.synchronize()
+        return library.allreduce(loss.detach(), name="loss")
+
+    lbfgs.step(closure)
+    return script.weights
+
+
+@on_ranks([Job(2)])
+def test_lbfgs_gets_the_gradients_that_horovod_gives_it(me: Rank) -> None:
+    with slow_link(1.0, 12.0):
+        theirs, ours = Script(me, library=horovod), Script(me).train()
+        assert ours.choice in QUANTIZED
+        theirs.model.load_state_dict(ours.model.state_dict())
+        theirs.random.set_state(ours.random.get_state())
+        after_sgd = [
+            search(script, library, torch.optim.LBFGS(script.model.parameters()))
+            for script, library in ((theirs, horovod), (ours, hvd))
+        ]
+        theirs, ours = (Script(me, torch.optim.LBFGS, library) for library in (horovod, hvd))
+        for _ in range(2):
+            wrapped = search(theirs, horovod, theirs.optimizer), search(ours, hvd, ours.optimizer)
+    assert torch.equal(*after_sgd)
+    assert torch.equal(*wrapped)
 
 
 @on_ranks([Job(2)])
 def test_accumulated_gradients_and_skipped_steps_are_no_such_habit(me: Rank) -> None:
-    script = Script(me).train(4, passes=3)
+    script = Script(me)
+    for _ in range(3):  # These warm a device up.
+        script.loss().backward()
+        script.optimizer.zero_grad()
+    script.train(4, passes=3)
     for _ in range(6):
         script.optimizer.zero_grad()
         (torch.nan * script.loss()).backward()

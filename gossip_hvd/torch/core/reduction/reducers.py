@@ -120,6 +120,11 @@ class Reducers:
         model = self._model
         return model.method.needs.replicated and not (model.delegated or model.engine.alone)
 
+    @property
+    def needs_exact(self) -> bool:
+        """Whether this rank objects to rounding the present gradients."""
+        return self._model.unused.needs_exact
+
     def average_replaced(self, parameters: Sequence[torch.Tensor]) -> None:
         """Average over all ranks those gradients that differ between them; all must call."""
         average_over_all_ranks(self._session, self.prefix, parameters)

@@ -490,6 +490,7 @@ class NodeReduction:
         leaves = leaves_fp16(
             peaks, ranks.size(), predivide, divides_first=self._reducers.divides_first
         )
+        leaves |= self._reducers.needs_exact
         flags, name = self._for_reduction(leaves.float()), f"{self._reducers.prefix}.outside_fp16"
         handle = hvd.allreduce_async_(flags, name=name, op=hvd.Sum, process_set=ranks)
         watched(handle, functools.partial(self._facts, sent))

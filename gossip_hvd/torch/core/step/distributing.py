@@ -51,8 +51,8 @@ def distribute(
     chosen, common, start = choose(
         method, options, partial(blocks, options.get("timing")), segments
     )
-    name = common.typed_name(chosen)
-    _refuse_searches(optimizer, chosen, name, current)
+    if not common.limit:
+        _refuse_searches(optimizer, chosen, common.typed_name(chosen), current)
     _refuse_ascent(optimizer, chosen)
     with collector_paused():
         gossip = front(
@@ -173,15 +173,10 @@ def _refuse_searches(
     if isinstance(optimizer, torch.optim.LBFGS) and len(current.cluster.nodes) > 1:
         if current.delegates(method) or not method.needs.exchanges:
             return
-        working = either(
-            horovod="with one node, with method='none', and with method='allreduce' in "
-            "init(horovod_scope='world'), which is Horovod's own",
-            attach="with one node, and with method='none'",
-        )
         raise ConfigError(
             f"method {name!r} with LBFGS, which evaluates its closure several times in one "
             "step: nodes would not make equally many evaluations, and their rounds would not "
-            f"meet. It works {working}."
+            "meet. Name no method."
         )
 
 

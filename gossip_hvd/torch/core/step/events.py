@@ -23,12 +23,12 @@ from gossip_hvd.failures.deadlock import RETRAINING
 from gossip_hvd.job.session import current
 from gossip_hvd.torch.core.checks import mistakes
 from gossip_hvd.torch.core.checks.checked_steps import CheckedSteps
+from gossip_hvd.torch.core.checks.dropped_gradients import DroppedGradients
 from gossip_hvd.torch.core.checks.gossip_guards import StepCollectives
 from gossip_hvd.torch.core.checks.habits import TORCH_CHECKS
 from gossip_hvd.torch.core.checks.local_parameters import replicate
 from gossip_hvd.torch.core.checks.merged_weights import weights_to_compare
 from gossip_hvd.torch.core.checks.observers import Observed
-from gossip_hvd.torch.core.checks.unused_gradients import UnusedGradients
 from gossip_hvd.torch.core.device.cuda import Streams
 from gossip_hvd.torch.core.hooks.steps import Closure, StepHooks, after_scaled_steps
 from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer, weakly
@@ -93,7 +93,7 @@ class Training:
         self.projections = Projections(model)
         self._script = SkippingScript(model, self.parameters)
         self._collectives = StepCollectives(model)
-        self.unused = UnusedGradients(model)
+        self.dropped = DroppedGradients(model.unused)
         seen = Observed(
             model,
             optimizer,
@@ -136,7 +136,7 @@ class Training:
         self.model.reclaim()
         self._script.take_back()
         self._checked.begins()
-        self.unused.begins()
+        self.dropped.begins(may_round=not self.model.had_empty_round)
         self.optimizer.reorder_hooks()
         parameters = self.parameters
         unusual = self.shadows.following or parameters.resting or parameters.changed
@@ -214,7 +214,7 @@ class Training:
             self.model.keep_first_choice()
         self.model.reduced()
         if not self.shadows.following:
-            self.unused.reduced(self.parameters.of_fields)
+            self.dropped.reduced(self.parameters.of_fields)
 
     def before_step(self, closure: Closure | None) -> Closure | None:
         """The optimizer is about to step; returns the closure that it is to call."""
@@ -254,7 +254,7 @@ class Training:
 
     def after_step(self) -> None:
         """The optimizer has stepped."""
-        self.unused.stepped()
+        self.dropped.stepped()
         if self._is_only_counted and not self.model.engine.in_step:
             self.reduction.used()
             self._script.stepped()
@@ -437,7 +437,7 @@ class Training:
             "zero_grad": optimizer.extended("zero_grad", before=self._before_zero_grad),
             "add_param_group": optimizer.extended("add_param_group", after=self._adopt_last_group),
             # Horovod's names; after all its passes a gradient is complete when backward returns.
-            "synchronize": reduction.synchronize,
+            "synchronize": self._synchronize_for_script,
             "skip_synchronize": self._skip_synchronize,
             "backward_passes_per_step": reduction.passes,
             "set_backward_passes_per_step": self._set_passes,
@@ -453,6 +453,11 @@ class Training:
         if self.model.corrects_lr:  # Added last, so that it is first after a step.
             rates = self._corrected_rates
             optimizer.around_update(rates.apply, rates.finish, undo=rates.restore)
+
+    def _synchronize_for_script(self) -> None:
+        """Horovod's ``synchronize``; see ``NodeReduction.synchronize``."""
+        self.reduction.synchronize()
+        self.dropped.synchronized()
 
     def _set_passes(self, passes: int) -> None:
         self.reduction.await_passes(passes)
@@ -475,7 +480,7 @@ class Training:
 
     def _before_zero_grad(self) -> None:
         self._script.take_back()
-        self.unused.clearing(self.parameters.of_fields)
+        self.dropped.clearing(self.parameters.of_fields)
         self.end_skipped_step()
         self.reduction.used(cleared=True)
 
@@ -519,7 +524,7 @@ def _end_scaled_step(optimizer: object) -> None:
     """``GradScaler.step`` has returned, and may have skipped the optimizer's step."""
     for training in trainings(running()):
         if training.optimizer.found() is optimizer:
-            training.unused.stepped()
+            training.dropped.stepped()
             training.end_skipped_step()
 
 

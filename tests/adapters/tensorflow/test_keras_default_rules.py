@@ -1,0 +1,193 @@
+"""With Keras and tapes the default gives Horovod's model, however slow the link is.
+
+Horovod's optimizer averages nothing under Keras 3, so the control steps with Horovod's all-reduce.
+"""
+
+from __future__ import annotations
+
+import os
+from importlib import import_module
+from unittest import mock
+
+import numpy as np
+import pytest
+from any_keras import keras
+from rank import Rank
+from ranks import Job, on_ranks
+from slow_link import slow_link
+from which_keras import KERAS_2
+
+import gossip_hvd.keras as hvd
+from gossip_hvd.adapter.registry import running
+from gossip_hvd.auto.candidates import HOST, LOSSY, QUANTIZED
+
+pytestmark = [pytest.mark.default_method, pytest.mark.oldest]
+
+GRAPH = [Job(2, adapter="tensorflow")]
+BOTH = GRAPH if KERAS_2 else [*GRAPH, Job(2, adapter="keras-torch")]
+ROWS, WIDTH, STEPS = 32, 64, 40
+SLOW = 1.0, 12.0
+
+
+def network():
+    keras.utils.set_random_seed(0)
+    return keras.Sequential([keras.Input((WIDTH,)), keras.layers.Dense(WIDTH, use_bias=False)])
+
+
+def batches(me, steps):
+    """Return the inputs and noisy labels of so many steps."""
+    random = np.random.default_rng(me.rank)
+    x = random.random((steps, ROWS, WIDTH), np.float32)
+    return x, x + random.normal(0, 0.3, x.shape).astype(np.float32)
+
+
+def fit(model, x, y):
+    model.fit(x.reshape(-1, WIDTH), y.reshape(-1, WIDTH), ROWS, shuffle=False, verbose=0)
+    return model
+
+
+def compiled(optimizer, **options):
+    (model := network()).compile(hvd.DistributedOptimizer(optimizer, **options), "mse")
+    return model
+
+
+def by_horovod(rate, x, y):
+    """Return the weights after steps of SGD with the mean gradients of Horovod's all-reduce."""
+    on_torch = keras.backend.backend() == "torch"
+    horovod = import_module("horovod.torch" if on_torch else "horovod.tensorflow")
+    tensor = import_module("torch").from_numpy if on_torch else import_module("tensorflow").constant
+    (weights,) = network().get_weights()
+    for inputs, labels in zip(x, y, strict=True):
+        own = tensor(2 * inputs.T @ (inputs @ weights - labels) / labels.size)
+        weights -= rate * horovod.allreduce(own, name="control").numpy()
+    return weights
+
+
+def choice_of(adapter):
+    return adapter.model.tuner.state.present.method
+
+
+def ruled_out_for(adapter):
+    return adapter.model.factory.evidence.known.ruled_out
+
+
+@on_ranks(BOTH)
+def test_fit_at_two_thirds_of_the_stable_rate_has_horovods_loss(me: Rank) -> None:
+    x, y = batches(me, 120)
+    curvature = 2 * (WIDTH / 4 + 1 / 12) / WIDTH  # along the mean of the inputs
+    rate = 2 / 3 * 2 / curvature
+    with slow_link(*SLOW):
+        model = fit(compiled(keras.optimizers.SGD(rate)), x, y)
+    assert choice_of(model.optimizer._gossip_adapter) in QUANTIZED
+    both = model.get_weights()[0], by_horovod(rate, x, y)
+    ours, theirs = (np.square(x @ weights - y).mean() for weights in both)
+    assert ours < 1.05 * theirs < 0.15
+
+
+@on_ranks(BOTH)
+def test_a_script_goes_back_some_steps_after_a_nan(me: Rank) -> None:
+    x, y = batches(me, STEPS)
+    model = fit(compiled(keras.optimizers.SGD(0.1)), x[:24], y[:24])
+    saved = model.get_weights()
+    x[24, 0, 0] = np.nan if me.rank else 0
+    assert np.isnan(fit(model, x[24:36], y[24:36]).get_weights()[0]).all()
+    model.set_weights(saved)
+    expected = by_horovod(0.1, *(np.delete(one, range(24, 36), 0) for one in (x, y)))
+    np.testing.assert_allclose(fit(model, x[36:], y[36:]).get_weights()[0], expected, atol=1e-3)
+
+
+@on_ranks(BOTH)
+def test_few_bits_need_an_optimizer_that_treats_each_value_by_itself(me: Rank) -> None:
+    for name in ("Muon", "Adafactor", "RMSprop", "Lion"):
+        if kind := getattr(keras.optimizers, name, None):
+            adapter = fit(compiled(kind()), *batches(me, 1)).optimizer._gossip_adapter
+            assert (ruled_out_for(adapter) >= QUANTIZED) == (name in ("Muon", "Adafactor")), name
+
+
+@on_ranks(BOTH)
+def test_determinism_or_a_variable_gives_equal_bits_on_any_link(me: Rank) -> None:
+    x, y = batches(me, 20)
+
+    def trained(expected):
+        found = []
+        for link in ((1.0, 1e-4), SLOW):
+            with slow_link(*link):
+                model = fit(compiled(keras.optimizers.SGD(0.1)), x, y)
+            assert choice_of(model.optimizer._gossip_adapter) == expected
+            found.append(model.get_weights()[0])
+        np.testing.assert_array_equal(*found)
+        return found[0]
+
+    with mock.patch.dict(os.environ, GOSSIP_HVD_CHOICE="accurate-4"):
+        trained("accurate-4")
+    if keras.backend.backend() == "torch":
+        switch = import_module("torch").use_deterministic_algorithms
+    else:
+        config = import_module("tensorflow.python.framework.config")
+
+        def switch(is_on):
+            (config.enable_op_determinism if is_on else config.disable_op_determinism)()
+
+    switch(True)
+    try:
+        np.testing.assert_allclose(trained(HOST), by_horovod(0.1, x, y), atol=1e-5)
+    finally:
+        switch(False)
+
+
+class TapeLoop:
+    """A script with a tape, whose gradients are traced apart from its updates."""
+
+    def __init__(self, me, optimizer, library="gossip_hvd", **options):
+        self.tf, self.me = import_module("tensorflow"), me
+        self.wrap = import_module(f"{library}.tensorflow").DistributedGradientTape
+        (kernel,) = network().weights  # Horovod knows only the variables of TensorFlow.
+        self.weights = self.tf.Variable(kernel.numpy()) if library == "horovod" else kernel
+        self.optimizer, self.options = optimizer, options
+        self.batches = zip(*batches(me, 100), strict=True)
+        self.gradients, self.apply = map(self.tf.function, (self.gradients, self.apply))
+
+    def gradients(self, x, y):
+        """Return this rank's gradient, and the averaged one."""
+        with self.tf.GradientTape(persistent=True) as tape:
+            loss = self.tf.reduce_mean(self.tf.square(x @ self.weights - y))
+        own = tape.gradient(loss, self.weights)
+        return own, self.wrap(tape, **self.options).gradient(loss, [self.weights])[0]
+
+    def apply(self, gradient):
+        self.optimizer.apply_gradients([(gradient, self.weights)])
+
+    def train(self, steps, factor=1.0):
+        for _ in range(steps):
+            self.apply(factor * self.gradients(*next(self.batches))[1])
+        return self
+
+    def is_next_exact(self):
+        own, averaged = self.gradients(*next(self.batches))
+        every = np.array(self.me.gather(own.numpy().tolist()), np.float32)
+        return np.array_equal(averaged, every.mean(0))
+
+    @property
+    def adapter(self):
+        return next(one for one in running() if one.trains(self.weights))
+
+
+@on_ranks(GRAPH)
+def test_a_tape_is_exact_once_no_step_uses_its_gradients(me: Rank) -> None:
+    with slow_link(*SLOW):
+        loop = TapeLoop(me, keras.optimizers.SGD(0.1)).train(STEPS)
+        assert choice_of(loop.adapter) in QUANTIZED
+        assert [loop.is_next_exact() for _ in range(18)] == [False, *[True] * 17]
+    assert choice_of(loop.adapter) not in LOSSY
+
+
+@on_ranks(GRAPH)
+def test_a_tape_judges_its_optimizer_and_counts_the_steps_that_a_scaler_skips(me: Rank) -> None:
+    scaler = getattr(keras.optimizers, "LossScaleOptimizer", None)
+    scaler = scaler or keras.mixed_precision.LossScaleOptimizer
+    loop = TapeLoop(me, scaler(keras.optimizers.SGD(0.1))).train(2).train(4, np.inf).train(1)
+    assert not ruled_out_for(loop.adapter) >= QUANTIZED
+    if hasattr(keras.optimizers, "Adafactor"):
+        with slow_link(*SLOW):
+            loop = TapeLoop(me, keras.optimizers.Adafactor()).train(STEPS)
+        assert choice_of(loop.adapter) == "host-fp16"
