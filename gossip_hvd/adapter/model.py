@@ -228,6 +228,11 @@ class Model:
         return needs.exchanges and not (needs.replicated or is_alone or self.options.limit)
 
     @property
+    def may_drift(self) -> bool:
+        """Whether ``Needs.drifts`` holds for a method that it may run."""
+        return self.base_method.needs.drifts and not self.options.limit
+
+    @property
     def has_local_steps(self) -> bool:
         """Whether nodes step with their own gradients, so that the kind of optimizer matters."""
         options = self.options
@@ -321,6 +326,7 @@ class Model:
                 is_broadcast_announced,
                 may_differ=self.session.replicas.apart,
                 ends_every_step=self.callbacks.allows_background_round is None,
+                compares=self.options.limit != BASELINE,
             )
         if self.sharded or (before is not None and before.number):
             self.first_meeting.forget()
@@ -355,7 +361,8 @@ class Model:
                 f"this job cannot apply the compression {name} between nodes, since Horovod's "
                 "all-reduce does not connect them, as on an emulated link or under fault "
                 "tolerance. Leave it out, and the job compresses by itself; or name a method, "
-                "which applies it to each node's mean."
+                "which applies it to each node's mean. If only a long round trip is the cause, "
+                "set GOSSIP_HVD_SCOPE=world."
             )
         cause = f"the script has a compression of its own, {name}"
         evidence.forbid_gossip(cause)

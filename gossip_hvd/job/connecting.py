@@ -21,6 +21,7 @@ from gossip_hvd.job.replica_state import ReplicaState
 from gossip_hvd.job.roster import Roster
 from gossip_hvd.job.scope import choose_scope
 from gossip_hvd.job.sites import ONE_SITE, described, find_nodes
+from gossip_hvd.methods.recipes import BASELINE
 from gossip_hvd.settings import setting, shared_settings, stall_limits
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import AUTO
@@ -76,11 +77,13 @@ def connect_ranks(
     was_declared = not met and arguments["sites"] != AUTO  # Sites that were found have been told.
     if cluster.machines and was_declared and world.rank == 0:
         messages.inform("sites", f"{described(cluster)}.")
+    is_off = setting("METHOD") == BASELINE and not link  # Then Horovod spans links of any length.
+    round_trip = 0.0 if is_off else world.round_trip
     session = Session(
         world,
         watch,
         cluster,
-        choose_scope(scope, cluster, world.round_trip, is_one_mpi_job=type(world) is World),
+        choose_scope(scope, cluster, round_trip, is_one_mpi_job=type(world) is World),
         node_comm,
         arguments,
         operations,

@@ -32,11 +32,12 @@ from gossip_hvd.adapter.options import (
     specified,
     with_shared_options,
 )
-from gossip_hvd.adapter.subsets import require_plain_horovod
+from gossip_hvd.adapter.subsets import is_switched_off, may_hand_to_horovod, require_plain_horovod
 from gossip_hvd.adapter.variables.training import VariablesTraining, Wrapping
 from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.job.first_lines import Start
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.support import why_no_tape
@@ -46,6 +47,7 @@ from gossip_hvd.tensorflow.host_calls import refuse_strategy_and_xla
 from gossip_hvd.tensorflow.keras.arguments import node_average
 from gossip_hvd.tensorflow.keras.checked_steps import taped
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
+from gossip_hvd.tensorflow.keras.unaveraged import mark_averaged
 from gossip_hvd.tensorflow.variable_memory import native
 from gossip_hvd.tensorflow.variables import average_existing
 
@@ -89,7 +91,8 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
         device_sparse: Horovod's argument; without effect.
         compression: of gradients on the way: ``hvd.Compression.none`` (the default) or ``fp16``.
         sparse_as_dense: whether to average sparse gradients, of embeddings say, as dense ones.
-        op: ``hvd.Average`` (the default) or ``hvd.Sum``, as over all ranks.
+        op: ``hvd.Average`` (the default) or ``hvd.Sum``, as over all ranks. With
+            ``hvd.Adasum`` and none of this library's options, the result is Horovod's own tape.
         gradient_predivide_factor: a number f: gradients are divided by f before they are added, and
             the average is multiplied by f.
         num_groups: in how many groups gradients are averaged, each as one operation; 0 leaves the
@@ -131,8 +134,10 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
         nan_policy=nan_policy,
         seed=seed,
     )
-    if process_set not in (None, horovod.global_process_set):
-        require_plain_horovod(options | specified(method=method), segments)
+    ours = options | specified(method=method)
+    process_set = horovod.global_process_set if process_set is None else process_set
+    if process_set != horovod.global_process_set or _is_left_to_horovod(op, ours, segments):
+        require_plain_horovod(ours, segments)
         if isinstance(groups, list):
             groups = [[*map(native, group)] for group in groups]
         first = gradtape, device_dense, device_sparse, compression, sparse_as_dense, op
@@ -156,12 +161,21 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
     return gradtape
 
 
+def _is_left_to_horovod(op: Any, options: dict[str, Any], segments: Segments) -> bool:
+    """Return whether a tape over all ranks is Horovod's own, which cannot weigh unequal batches."""
+    if op == horovod.Adasum:
+        return may_hand_to_horovod(options, segments)
+    return is_switched_off(options, segments) and not sample_weight_of(session.current()).user
+
+
 def _taking_keras_variables(tape: Any) -> Any:
     """Return Horovod's tape, which by itself knows only the variables of TensorFlow."""
     own = tape.gradient
 
     def gradient(target: Any, sources: Any, *args: Any, **kwargs: Any) -> Any:
         flat = [native(one) if _is_variable(one) else one for one in tf.nest.flatten(sources)]
+        if tape.process_set is horovod.global_process_set:
+            mark_averaged(filter(_is_variable, flat))
         return tf.nest.pack_sequence_as(sources, own(target, flat, *args, **kwargs))
 
     tape.gradient = gradient

@@ -138,10 +138,11 @@ class Replicas(Check):
 
     def _warn_of(self, other: int, where: str, count: int) -> None:
         first, second = sorted((self.sampler.rank, other))
-        if count <= START:
-            self._awaits_merge = merges = self.sampler.chooses_method
+        engine, merges = self.sampler.engine, self.sampler.chooses_method
+        if count <= START and (not merges or (engine and engine.replicas.compares)):
+            self._awaits_merge = merges
             self.checks.warn("start", began_apart(first, second, where, gossips=not merges))
-            if merges and (engine := self.sampler.engine):
+            if merges and engine:
                 engine.replicas.expect_difference()
         elif not self._differed:
             if not self._awaits_merge:  # Otherwise the cause has been named.

@@ -45,19 +45,26 @@ class EqualReplicas:
         needs_merge: whether the step of the last round ends with one.
         is_unexpected: whether only the samples have called for it.
         weights_differ: the result of ``compare_weights``.
+        compares: whether the ranks compare samples, and merge if these differ.
     """
 
     def __init__(self, rounds: RoundRunner) -> None:
         self._rounds = rounds
         self.may_differ = self.needs_merge = self.is_unexpected = self.weights_differ = False
         self._ends_every_step = self._is_watched = self._is_vote_due = self._knows_cause = False
+        self.compares = False
         self._awaits_broadcast: Callable[[], bool] = lambda: False
         self._period, self._steps = PERIOD, 0
         self._spacing = self._own_spacing = 1  # factors of the period: the agreed one, this rank's
         self._sample: tuple[int, Array] | None = None  # with the number of the next round
 
     def watch(
-        self, awaits_broadcast: Callable[[], bool], *, may_differ: bool, ends_every_step: bool
+        self,
+        awaits_broadcast: Callable[[], bool],
+        *,
+        may_differ: bool,
+        ends_every_step: bool,
+        compares: bool = True,
     ) -> None:
         """Also look for other causes than this engine's gossip; all ranks must call.
 
@@ -65,10 +72,11 @@ class EqualReplicas:
             awaits_broadcast: whether one rank's weights are about to replace the others'.
             may_differ: whether this rank knows of such a cause already.
             ends_every_step: whether the framework reaches the end of a step that it skips.
+            compares: whether samples that differ are a cause too.
         """
         self._is_watched, self._awaits_broadcast = True, awaits_broadcast
         self.may_differ |= may_differ
-        self._ends_every_step = ends_every_step
+        self._ends_every_step, self.compares = ends_every_step, compares
         self.restart()
 
     def restart(self) -> None:
@@ -109,7 +117,7 @@ class EqualReplicas:
 
     def _compares_in(self, number: int) -> bool:
         is_periodic = number > 0 and number % (self._period * self._spacing) == 0
-        return self._is_watched and (is_periodic or number == FIRST_COMPARISON)
+        return self.compares and (is_periodic or number == FIRST_COMPARISON)
 
     def after_round(self, number: int, *, has_gossiped: bool, is_out_of_data: bool) -> Steps:
         """Set ``needs_merge``; call it when the method of the next round is known."""

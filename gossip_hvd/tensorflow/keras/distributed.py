@@ -110,6 +110,11 @@ class Distributed(_Base):  # type: ignore[misc]
     _loss: Any = None
 
     @property
+    def process_set(self) -> Any:
+        """Horovod's attribute: the ranks that train with this optimizer."""
+        return framework().hvd.global_process_set
+
+    @property
     def _gossip_adapter(self) -> VariablesTraining:
         return training_of(self.gossip)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
@@ -12,7 +12,8 @@ from typing import Any
 from gossip_hvd import messages
 from gossip_hvd.adapter.checks.one_model import forget_merges
 from gossip_hvd.adapter.registry import running
-from gossip_hvd.adapter.variables.training import trainings
+from gossip_hvd.adapter.subsets import tell_of_horovods_own
+from gossip_hvd.adapter.variables.training import backend_variable, trainings
 from gossip_hvd.job import session
 from gossip_hvd.settings import PREFIX
 from gossip_hvd.tensorflow.keras.diagnostics import diagnosing
@@ -23,6 +24,8 @@ from gossip_hvd.tensorflow.variables import mark_local
 
 stepping: ContextVar[Any] = ContextVar("stepping", default=None)
 """The optimizer that answers for the step that runs, or is traced; None outside of one."""
+
+AVERAGED = "_gossip_hvd_averaged"
 
 _checked: weakref.WeakSet[Any] = weakref.WeakSet()
 _alone: weakref.WeakSet[Any] = weakref.WeakSet()
@@ -36,6 +39,12 @@ def step_of(optimizer: Any) -> Iterator[None]:
         yield
     finally:
         stepping.reset(token)
+
+
+def mark_averaged(variables: Iterable[Any]) -> None:
+    """Note that Horovod's own tape averages the gradients of these variables over all ranks."""
+    for variable in variables:
+        setattr(backend_variable(variable), AVERAGED, True)
 
 
 @diagnosing("whether an optimizer is distributed")
@@ -53,6 +62,10 @@ def check_step(optimizer: Any, *args: Any, **kwargs: Any) -> None:
         return
     _checked.add(optimizer)
     current, variables = session.current(), version_of(optimizer).trained(optimizer)
+    variables = [v for v in variables if not hasattr(backend_variable(v), AVERAGED)]
+    if hasattr(optimizer, "_allreduce_grads") and not version_of(optimizer).accumulates:
+        tell_of_horovods_own(optimizer, "gossip_hvd.keras")  # Under Keras 3 it averages nothing.
+        return
     tapes = [
         training
         for training in trainings(running())

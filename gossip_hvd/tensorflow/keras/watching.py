@@ -143,8 +143,9 @@ def _watch(version: Keras3) -> None:
         _wrap(kind, "build", after=mark_held)
     _wrap(keras.optimizers.Optimizer, "apply", after=framework().untraced(check_step))
     follow_plain_steps(keras.optimizers.Optimizer, "apply")
-    for kind in (keras.optimizers.Optimizer, keras.optimizers.LossScaleOptimizer):
-        _wrap(kind, "apply", after=framework().untraced(after_plain_step))
+    after_step = framework().untraced(after_plain_step)
+    _wrap(keras.optimizers.Optimizer, "apply", after=after_step)
+    _wrap(keras.optimizers.LossScaleOptimizer, "apply", after=after_step)
 
 
 def _watch_keras_2(version: Keras2) -> None:

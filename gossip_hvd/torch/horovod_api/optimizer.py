@@ -19,17 +19,23 @@ from gossip_hvd.adapter.options import (
     specified,
     with_shared_options,
 )
-from gossip_hvd.adapter.subsets import may_hand_to_horovod, require_plain_horovod
+from gossip_hvd.adapter.subsets import is_switched_off, may_hand_to_horovod, require_plain_horovod
 from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.failures.waits import waiting
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
+from gossip_hvd.torch.core.checks.unattached import stop_watching
 from gossip_hvd.torch.core.hooks.compiler import keep_compiler_out
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.operations.process_sets import is_world, known_to_horovod
 from gossip_hvd.torch.core.reduction.gradients import Named
 from gossip_hvd.torch.core.reduction.reducers import ReductionOptions
-from gossip_hvd.torch.core.step.distributing import distribute, named_of, require_plain
+from gossip_hvd.torch.core.step.distributing import (
+    distribute,
+    has_step_hooks,
+    named_of,
+    require_plain,
+)
 from gossip_hvd.torch.core.step.torch_front import TorchGossip
 
 
@@ -111,7 +117,6 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
     """
     session.current()
     keep_compiler_out()
-    require_plain(optimizer)
     options |= specified(
         recipe=recipe,
         lr_correction=lr_correction,
@@ -125,7 +130,10 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
     unused = find_unused_parameters or None
     ours = specified(method=method, weight_copies=weight_copies, find_unused_parameters=unused)
     is_adasum = op == horovod.Adasum and may_hand_to_horovod(options | ours, segments)
-    if is_adasum or not is_world(process_set):
+    is_left = not has_step_hooks(optimizer) and is_switched_off(options | ours, segments)
+    if not is_left:
+        require_plain(optimizer)
+    if is_adasum or is_left or not is_world(process_set):
         require_plain_horovod(options | ours, segments)
         ranks = horovod.global_process_set if is_world(process_set) else process_set
         if 0 not in (ranks.ranks or ()):  # Horovod would broadcast the groups from rank 0.
@@ -160,6 +168,7 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
 
 def _of_horovod(optimizer: Any, process_set: Any, *arguments: Any) -> torch.optim.Optimizer:
     """Return Horovod's optimizer for the ranks of a process set, with its waits watched."""
+    stop_watching()
     members = known_to_horovod(process_set)
     wrapped = horovod.DistributedOptimizer(optimizer, *arguments, process_set=members)
     facts = session.current().waits_for(process_set.ranks, "average gradients", travels=True)

@@ -15,6 +15,7 @@ from any_keras import keras
 from rank import Rank
 from ranks import Job, on_ranks
 from slow_link import slow_link
+from warned import warned
 from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
@@ -41,8 +42,8 @@ def batches(me, steps):
     return x, x + random.normal(0, 0.3, x.shape).astype(np.float32)
 
 
-def fit(model, x, y):
-    model.fit(x.reshape(-1, WIDTH), y.reshape(-1, WIDTH), ROWS, shuffle=False, verbose=0)
+def fit(model, x, y, **more):
+    model.fit(x.reshape(-1, WIDTH), y.reshape(-1, WIDTH), ROWS, shuffle=False, verbose=0, **more)
     return model
 
 
@@ -191,3 +192,37 @@ def test_a_tape_judges_its_optimizer_and_counts_the_steps_that_a_scaler_skips(me
         with slow_link(*SLOW):
             loop = TapeLoop(me, keras.optimizers.Adafactor()).train(STEPS)
         assert choice_of(loop.adapter) == "host-fp16"
+
+
+@on_ranks(GRAPH)
+def test_a_tape_has_horovods_bits_with_adasum_its_compressor_or_the_baseline(me: Rank) -> None:
+    class Tripling(hvd.Compression.none):
+        compress = staticmethod(lambda tensor: (3 * tensor, None))
+        decompress = staticmethod(lambda tensor, _: tensor / 3)
+
+    def assert_horovods(**how):
+        theirs = TapeLoop(me, None, "horovod", **how)
+        with warned(me), slow_link(*SLOW):
+            ours = TapeLoop(me, keras.optimizers.SGD(0.1), **how).train(12)
+        theirs.weights.assign(ours.weights.numpy())
+        batch = next(ours.batches)
+        np.testing.assert_array_equal(ours.gradients(*batch)[1], theirs.gradients(*batch)[1])
+
+    assert_horovods(compression=Tripling)
+    assert_horovods(op=hvd.Adasum)
+    with mock.patch.dict(os.environ, GOSSIP_HVD_METHOD="baseline"):
+        assert_horovods()
+        loop = TapeLoop(me, keras.optimizers.SGD(0.1)).train(1 + 2 * me.rank)
+        assert hvd.join() == 1
+        hvd.average_variables([loop.weights])
+    assert len({*me.gather(loop.weights.numpy().tobytes())}) == 1
+
+
+@on_ranks(BOTH)
+def test_the_baseline_keeps_horovods_all_reduce_and_our_callbacks(me: Rank) -> None:
+    x, y = batches(me, 20)
+    with mock.patch.dict(os.environ, GOSSIP_HVD_METHOD="baseline"), slow_link(*SLOW):
+        model = compiled(keras.optimizers.SGD(0.1))
+        fit(model, x, y, callbacks=[hvd.callbacks.GossipCallback()])
+    np.testing.assert_allclose(model.get_weights()[0], by_horovod(0.1, x, y), atol=1e-5)
+    assert (model.optimizer.gossip.round, model.optimizer.process_set.size()) == (20, 2)

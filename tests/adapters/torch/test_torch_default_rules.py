@@ -15,9 +15,12 @@ from ranks import Job, on_ranks
 from slow_link import slow_link
 from torch import nn
 from torch.nn.utils import parameters_to_vector
+from warned import warned
 
 import gossip_hvd.torch as hvd
+from gossip_hvd import messages
 from gossip_hvd.auto.candidates import HOST, LOSSY, QUANTIZED
+from gossip_hvd.torch.core.checks import unattached
 from gossip_hvd.torch.core.operations.compat import GradScaler
 
 pytestmark = [pytest.mark.default_method, pytest.mark.large_model]
@@ -89,6 +92,27 @@ def test_few_bits_need_an_optimizer_that_treats_each_value_by_itself(me: Rank) -
 
 
 @on_ranks([Job(2)])
+def test_two_thirds_of_the_stable_rate_give_horovods_loss(me: Rank) -> None:
+    x = torch.rand(120, 32, 64, generator=torch.Generator().manual_seed(me.rank))
+    y = x + 0.3 * torch.randn(x.shape, generator=torch.Generator().manual_seed(me.rank))
+    curvature = 2 * (64 / 4 + 1 / 12) / 64  # along the mean of the inputs
+    losses = []
+    for library in (horovod, hvd):
+        torch.manual_seed(0)
+        model = nn.Linear(64, 64, bias=False)
+        sgd = torch.optim.SGD(model.parameters(), 2 / 3 * 2 / curvature)
+        with slow_link(1.0, 12.0):
+            optimizer = library.DistributedOptimizer(sgd, model.named_parameters())
+            for inputs, labels in zip(x, y, strict=True):
+                optimizer.zero_grad()
+                (model(inputs) - labels).square().mean().backward()
+                optimizer.step()
+        losses.append((model(x) - y).square().mean())
+    assert optimizer.gossip.method.needs.quantized
+    assert losses[1] < 1.05 * losses[0] < 0.15
+
+
+@on_ranks([Job(2)])
 def test_float64_and_determinism_give_the_bits_of_horovod(me: Rank) -> None:
     for dtype in (torch.float64, torch.float32):
         expected = Script(me, library=horovod, dtype=dtype).train().weights
@@ -113,7 +137,7 @@ def test_the_printed_variable_repeats_a_choice_on_any_link(me: Rank) -> None:
     with slow_link(1.0, 12.0) as told:
         chosen = Script(me).train().choice
     assert me.rank or re.findall(r"GOSSIP_HVD_CHOICE=([\w-]+)", " ".join(told))[-1] == chosen
-    of_default = dict.fromkeys([HOST, *sorted(LOSSY), "allreduce"], {})
+    of_default = {name: {} for name in (HOST, "allreduce", *sorted(LOSSY))}
     of_gossip = {"backward": {"recipe": "auto"}, "delayed-int4-one-peer": {"method": "auto"}}
     results = set()
     for choice, how in (of_default | of_gossip).items():
@@ -122,7 +146,7 @@ def test_the_printed_variable_repeats_a_choice_on_any_link(me: Rank) -> None:
         assert torch.equal(fast.weights, slow.weights), choice
         results.add(slow.weights.numpy().tobytes())
     assert len(results) >= len(LOSSY) + len(of_gossip) + 1
-    with pytest.raises(hvd.ConfigError, match="'delayed' is no candidate.* five-levels\\."):
+    with pytest.raises(hvd.ConfigError, match=r"'delayed' is no candidate.* five-levels\."):
         trained_with(me, "delayed", 1.0)
 
 
@@ -254,3 +278,71 @@ def test_adasum_and_the_attributes_are_horovods(me: Rank) -> None:
         optimizer.set_backward_passes_per_step(3)
     for name in ("backward_passes_per_step", "op", "gradient_predivide_factor", "process_set"):
         assert getattr(ours, name) == getattr(theirs, name), name
+
+
+class Holding(torch.optim.Optimizer):
+    """Holds another optimizer, and never calls the constructor of its base class."""
+
+    def __init__(self, parameters, lr=0.01):
+        self.inner = torch.optim.SGD(parameters, lr)
+        self.param_groups, self.defaults = self.inner.param_groups, self.inner.defaults
+
+    def step(self, closure=None):
+        self.inner.step(closure)
+
+    def zero_grad(self):
+        self.inner.zero_grad()
+
+
+class Tripling(horovod.Compression.none):
+    compress = staticmethod(lambda tensor: (3 * tensor, None))
+    decompress = staticmethod(lambda tensor, _: tensor / 3)
+
+
+@on_ranks([Job(2)], bare=True)
+def test_the_baseline_has_horovods_bits_also_on_a_long_link(me: Rank) -> None:
+    def trained(library, kind=torch.optim.SGD, *, start=0.0, **how):
+        script = Script(me, kind, library, **how)
+        script.model[0].weight.data += start
+        return script.train(36).weights
+
+    with (
+        mock.patch.dict(os.environ, GOSSIP_HVD_METHOD="baseline"),
+        mock.patch("gossip_hvd.job.scope.FAR", 1e-12),
+    ):
+        hvd.init(node_size=1)
+        cases = {"op": hvd.Adasum}, {"compression": Tripling}, {"kind": Holding}
+        with slow_link(1.0, 12.0):
+            for how in ({}, *cases, {"start": 0.1 * me.rank}):
+                assert torch.equal(trained(hvd, **how), trained(horovod, **how)), how
+        assert Script(me).train(2).optimizer.gossip.round == 2
+        hvd.shutdown()
+
+
+@on_ranks([Job(2)])
+def test_one_line_says_that_horovods_own_optimizer_is_not_accelerated(me: Rank) -> None:
+    Script(me)  # ``warned`` needs a job with a model.
+    with mock.patch.object(unattached, "_hooks", []):  # as in a new process
+        unattached.watch_for_unattached_steps()
+        with warned(me, "nothing is accelerated", "gossip_hvd.torch.DistributedOptimizer"):
+            Script(me, library=horovod).train(3)
+        messages.forget()
+        with warned(me):
+            Script(me, op=hvd.Adasum).train(3)
+
+
+@on_ranks([Job(2)])
+def test_nothing_refuses_for_the_sake_of_gossip(me: Rank) -> None:
+    def tied(library, **how):
+        torch.manual_seed(0)
+        model = nn.Sequential(*(nn.Linear(4, 4, bias=False) for _ in range(2)))
+        model[1].weight.data = model[0].weight.data
+        sgd = torch.optim.SGD(model.parameters(), 0.1)
+        optimizer = library.DistributedOptimizer(sgd, model.named_parameters(), **how)
+        model(torch.full((4,), 1.0 + me.rank)).sum().backward()
+        optimizer.step()
+        return model[0].weight
+
+    assert torch.equal(tied(hvd), tied(horovod))
+    with pytest.raises(hvd.ConfigError, match="memory"):
+        tied(hvd, method="auto")

@@ -1,9 +1,10 @@
-"""Says so if a machine that should meet others trains alone, because no optimizer is attached."""
+"""Says so if optimizers step while this library serves none: alone, or by Horovod itself."""
 
 from __future__ import annotations
 
 import itertools
 import os
+import sys
 from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import Any
@@ -13,6 +14,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.registry import running
+from gossip_hvd.adapter.subsets import tell_of_horovods_own
+from gossip_hvd.job import session
 from gossip_hvd.job.backend import backend
 from gossip_hvd.settings import PREFIX
 
@@ -26,8 +29,8 @@ _hooks: list[Any] = []
 
 
 def watch_for_unattached_steps() -> None:
-    """With ``GOSSIP_HVD_MEET``, warn if optimizers step before any is attached or wrapped."""
-    if os.environ.get(f"{PREFIX}MEET", "").strip() and not _hooks:
+    """Warn if optimizers step before any is attached or wrapped, and that may be a mistake."""
+    if (_is_meant_to_meet() or "horovod.torch" in sys.modules) and not _hooks:
         steps = itertools.count(1)
         _hooks.append(register_optimizer_step_pre_hook(lambda one, *_: _stepping(one, steps)))
 
@@ -39,8 +42,14 @@ def stop_watching() -> None:
     backend().optimizer_wrapped()
 
 
+def _is_meant_to_meet() -> bool:
+    return bool(os.environ.get(f"{PREFIX}MEET", "").strip())
+
+
 def _stepping(optimizer: torch.optim.Optimizer, steps: Iterator[int]) -> None:
-    if not (running() or is_searching.get()) and next(steps) == ALLOWED:
+    if hasattr(optimizer, "_allreduce_delay") and session.is_initialized():
+        tell_of_horovods_own(optimizer, "gossip_hvd.torch")
+    elif _is_meant_to_meet() and not (running() or is_searching.get()) and next(steps) == ALLOWED:
         messages.warn(
             "no job",
             f"{PREFIX}MEET is set, but this {type(optimizer).__name__} trains on this machine "

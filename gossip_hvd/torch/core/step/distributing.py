@@ -105,9 +105,14 @@ def _why_no_overlap(
     return why_no_stand_in(kind, parameters) or why_unpredicted(kind, timing, method)
 
 
+def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    """Return whether its steps can be followed."""
+    return hasattr(optimizer, "_optimizer_step_pre_hooks")
+
+
 def require_plain(optimizer: torch.optim.Optimizer) -> None:
     """Raise ConfigError for an optimizer whose steps cannot be followed, or are already."""
-    if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
+    if not has_step_hooks(optimizer):
         order = either(
             horovod="DistributedOptimizer, and what it returns to", attach="attach, and then to"
         )
