@@ -27,7 +27,8 @@ class SavedReplica(Check):
     _exchanges_left = _bytes_sent = 0
 
     def start(self) -> bool:  # noqa: D102
-        return super().start() and self.method.needs.drifts and not self.sampler.is_sharded
+        model = model_of(self.sampler)
+        return super().start() and bool(model and model.may_drift) and not self.sampler.is_sharded
 
     def on_step(self, reading: Reading | None) -> None:
         """Count the exchanges since the save, and warn after the last one."""

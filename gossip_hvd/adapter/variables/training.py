@@ -544,7 +544,8 @@ class VariablesTraining:
         gossip = partial(framework.run, self._memory, (WEIGHTS,), self._after_step, numbers)
 
         def gossip_and_repair() -> dict[int, Any]:
-            framework.run_if(lambda: not self._has_all_reduced, gossip, {})
+            if not self.model.options.limit:
+                framework.run_if(lambda: not self._has_all_reduced, gossip, {})
             framework.call_if(partial(is_repair_due, self.model), self._repair, variables)
             return {}
 

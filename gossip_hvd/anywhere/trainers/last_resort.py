@@ -14,7 +14,6 @@ import numpy as np
 import torch
 
 from gossip_hvd import messages
-from gossip_hvd.anywhere import ddp
 from gossip_hvd.anywhere.data.division_test import Loss, in_evaluation_and_unchanged
 from gossip_hvd.anywhere.data.random_state import seeded
 from gossip_hvd.anywhere.data.row_sample import Reading, some_rows
@@ -23,7 +22,6 @@ from gossip_hvd.auto.last_resort import QUANTIZED_BYTES, SHORTEST_TRANSFER, need
 from gossip_hvd.job import session
 from gossip_hvd.quantities import in_words
 from gossip_hvd.settings import given
-from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.transport.world import World
 
 NO_EXCHANGE = {"same_batch", "on_node_loss", "node_size", "sites"}
@@ -48,19 +46,6 @@ class WholeStep(NamedTuple):
 def names_no_exchange(options: Mapping[str, Any]) -> bool:
     """Return whether neither these options of ``attach`` nor a variable choose the exchange."""
     return options.keys() <= NO_EXCHANGE and not any(map(given, ("METHOD", "RECIPE", "CHOICE")))
-
-
-def attach_new(
-    model: Any,
-    optimizers: Iterable[Any],
-    options: Mapping[str, Any],
-    whole_step: Callable[[], WholeStep],
-) -> None:
-    """Attach those of a trainer's optimizers that are not yet; all ranks must call."""
-    if new := [optimizer for optimizer in optimizers if not is_distributed(optimizer)]:
-        options = with_last_resort(options, new, whole_step)
-    for optimizer in new:
-        ddp.attach(model, optimizer, **options)
 
 
 def with_last_resort(

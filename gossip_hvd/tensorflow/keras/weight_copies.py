@@ -90,7 +90,7 @@ def refuse_overwriting(optimizer: Any, training: VariablesTraining) -> None:
     Raises:
         ConfigError: names the optimizer and a way out.
     """
-    if not needs_its_weights_kept(training):
+    if training.model.options.limit or not needs_its_weights_kept(training):
         return
     if training.model.options.is_auto_method:
         factory = training.model.factory  # Such a job goes on with all-reduce.

@@ -39,7 +39,7 @@ from gossip_hvd.anywhere.trainers.hugging_face.data import JobData
 from gossip_hvd.anywhere.trainers.hugging_face.logs import TrainerLogs
 from gossip_hvd.anywhere.trainers.hugging_face.resuming import OtherStepError, TrainerLoopState
 from gossip_hvd.anywhere.trainers.hugging_face.same_batch import SameBatchData
-from gossip_hvd.anywhere.trainers.last_resort import WholeStep, attach_new
+from gossip_hvd.anywhere.trainers.last_resort import WholeStep, with_last_resort
 from gossip_hvd.job import session
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.torch.core.hooks.wrapped import is_distributed
@@ -152,10 +152,10 @@ class TrainerRun:
         """
         trainer = self._trainer
         optimizer = plain(trainer.optimizer)
-        is_new = not is_distributed(optimizer)
         options = {**self._options, "same_batch": bool(self._data and self._data.is_same_batch)}
-        attach_new(trainer.model_wrapped, [optimizer], options, self._whole_step)
-        if is_new:
+        if not is_distributed(optimizer):
+            chosen = with_last_resort(options, [optimizer], self._whole_step)
+            ddp.attach(trainer.model_wrapped, optimizer, **chosen)
             follow_accumulation(trainer.accelerator)
         follow_job_size()
         sample_weight_of(session.current()).offers_same_batch = self._data is not None

@@ -14,7 +14,7 @@ from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.anywhere import ddp
 from gossip_hvd.anywhere.data.same_batch_option import require_own_launch, wants_same_batch
 from gossip_hvd.anywhere.loop.training_loop import TrainingLoop, needs_all_machines
-from gossip_hvd.anywhere.trainers.last_resort import attach_new
+from gossip_hvd.anywhere.trainers.last_resort import with_last_resort
 from gossip_hvd.anywhere.trainers.lightning import checkpoints, loggers
 from gossip_hvd.anywhere.trainers.lightning.data import TrainingData
 from gossip_hvd.anywhere.trainers.lightning.decisions import Decisions
@@ -26,6 +26,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
+from gossip_hvd.torch.core.hooks.wrapped import is_distributed
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor, own_state
 
 REFUSED = {"DeepSpeedStrategy": "DeepSpeed", "FSDPStrategy": "FSDP 1 (FSDPStrategy)"}
@@ -138,7 +139,10 @@ class Fit:
         model = trainer.strategy.model
         self._resuming.give_newest_weights(reloads=self._spans_job)
         options = {**self._options, "same_batch": isinstance(self._data, SameBatchData)}
-        attach_new(model, trainer.optimizers, options, partial(whole_step_of, trainer))
+        if new := [one for one in trainer.optimizers if not is_distributed(one)]:
+            chosen = with_last_resort(options, new, partial(whole_step_of, trainer))
+            for optimizer in new:
+                ddp.attach(model, optimizer, **chosen)
         self._optimizers = list(trainer.optimizers)
 
     def _run(self, run: Callable[[], Any]) -> Any:

@@ -130,7 +130,7 @@ class TrainedParameters:
         model, by_name = self._model, self._laid_out()
         names, copies = [field.name for field in layout.fields], self.copies.of(by_name)
         tensors = [copies[n].tensor if n in copies else by_name[n] for n in names]
-        if len(model.session.cluster.nodes) > 1 and model.base_method.needs.drifts:
+        if len(model.session.cluster.nodes) > 1 and model.may_drift:
             require_apart(names, [*map(self._part, tensors, tensors)])
         held = (layout, tensors, model.slots, self._optimizer.history)
         sent = [copies[n] for n in names if n in copies]
@@ -181,7 +181,9 @@ class TrainedParameters:
         """Whether the method, its timing and the optimizer let rounds start during backward."""
         method, timing = self._model.base_method, self._model.options.timing
         unable = why_it_blocks(method) or why_unpredicted(self._optimizer.kind, timing, method)
-        return timing in (BACKWARD, AUTO) and not (unable or self._is_idle)
+        return timing in (BACKWARD, AUTO) and not (
+            unable or self._is_idle or self._model.options.limit
+        )
 
     @property
     def early(self) -> ReadyGradients | None:
