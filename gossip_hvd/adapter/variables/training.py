@@ -592,7 +592,9 @@ class VariablesTraining:
         """Return ``how`` with the operations' names and the groups for these variables."""
         names = tuple(self._labels[place] for place in places)
         weight = sample_weight_of(self.model.session).constant(traced=self.framework.tracing())
-        how = replace(self.how, names=names, in_order=self._in_order, weight=weight)
+        avoids_fusion = self.framework.is_deterministic() and self.model.session.world.size > 2
+        in_order = self._in_order or avoids_fusion  # Fusion decides the order of a sum's terms.
+        how = replace(self.how, names=names, in_order=in_order, weight=weight)
         if isinstance(self.how.groups, int):
             return how
         place = {self.framework.key(v): i for i, v in enumerate(variables)}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import os
 import re
+import time
 from unittest import mock
 
 import horovod.torch as horovod
@@ -125,6 +126,29 @@ def test_float64_and_determinism_give_the_bits_of_horovod(me: Rank) -> None:
                 torch.use_deterministic_algorithms(False)
         assert script.choice == HOST
         assert torch.equal(script.weights, expected)
+
+
+@on_ranks([Job(3)])
+def test_determinism_holds_on_three_ranks_whenever_their_gradients_are_ready(me: Rank) -> None:
+    def trained(pause):
+        torch.manual_seed(0)
+        model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(8)))
+        for layer in model:
+            layer.weight.register_hook(lambda _: time.sleep(pause))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        hvd.DistributedOptimizer(optimizer, model.named_parameters(), groups=8)
+        torch.manual_seed(me.rank)
+        for _ in range(4):
+            optimizer.zero_grad()
+            model(torch.randn(2, 64)).square().mean().backward()
+            optimizer.step()
+        return parameters_to_vector(model.parameters()).detach()
+
+    torch.use_deterministic_algorithms(True)
+    try:
+        assert torch.equal(trained(0), trained(0.02))
+    finally:
+        torch.use_deterministic_algorithms(False)
 
 
 def trained_with(me, choice, transfer, **how):

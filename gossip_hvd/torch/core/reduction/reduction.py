@@ -355,13 +355,22 @@ class NodeReduction:
         """Return whether a bundle whose gradients are all final can be reduced during backward."""
         if bundle.sharded and (self._reducers.shard_set or self._reducers.scales()):
             return False  # FSDP may add to it again after it has been weighed or sent.
-        if bundle.launched or bundle.ready & self._unknown:
+        if bundle.launched or bundle.ready & self._unknown or self._avoids_fusion:
             return False
         first = bundle.members[0][1]
         if self.beside_collectives and self._set_of(first) and devices_of([first]).gpus:
             return False
         # A later hook of the program may read or change the gradient.
         return not compat.with_later_hooks(bundle.members, self.hooked)
+
+    @property
+    def _avoids_fusion(self) -> bool:
+        """Whether bundles are reduced one by one after backward, for a script's determinism.
+
+        Horovod fuses what is ready at one time, which decides the order of three or more terms.
+        """
+        is_asked_for = torch.are_deterministic_algorithms_enabled() and not self.options.as_ddp
+        return is_asked_for and self._process_set is not None and self._process_set.size() > 2
 
     def _launch_early(self, bundle: Bundle) -> None:
         """These gradients are complete during backward."""
@@ -633,6 +642,8 @@ class NodeReduction:
                 launched.prepared = [*map(self._prepare, some, tensors)]  # the mean of one rank
             bundle.launched.append(launched)
             self._under_way.append(launched)
+            if self._avoids_fusion:
+                self._wait(launched)
 
     def _flat_dtype(self, bundle: Bundle, gradients: Sequence[torch.Tensor]) -> torch.dtype | None:
         """Return the dtype in which these gradients travel as one tensor; None if they do not."""
