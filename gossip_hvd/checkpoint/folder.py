@@ -12,7 +12,7 @@ import itertools
 import os
 import re
 import stat
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
@@ -174,37 +174,6 @@ def remove(directory: Path, number: int) -> None:
 def finished(directory: Path) -> list[int]:
     """The numbers of all checkpoints in a directory that have a manifest, oldest first."""
     return [n for n in numbers(directory) if os.path.lexists(directory / name_of(n) / MANIFEST)]
-
-
-def prune(directory: Path, newest: Manifest, keep: int, everywhere: Collection[int]) -> None:
-    """Delete a training's old checkpoints, and keep its last finished ones.
-
-    If each node has its own disk, some may lack a checkpoint that others have. So the last ones
-    that are finished on all nodes are kept too: only these can be restored.
-
-    Args:
-        directory: the directory of all checkpoints.
-        newest: of the one that has just been finished. Later ones, and other runs', stay.
-        keep: how many finished ones to keep, ``newest`` included.
-        everywhere: numbers of those that are finished on all nodes.
-    """
-    own = {n for n in numbers(directory) if _is_earlier_of_run(directory, n, newest)}
-    kept: set[int] = set()
-    for known in (finished(directory), everywhere):
-        before = sorted(own.intersection(known))
-        kept.update(before[max(0, len(before) - (keep - 1)) :])
-    for number in sorted(own - kept):
-        remove(directory, number)
-    _sync(directory)
-
-
-def _is_earlier_of_run(directory: Path, number: int, newest: Manifest) -> bool:
-    if not newest.run <= number < newest.number:
-        return False
-    try:
-        return read_manifest(directory, number).run == newest.run
-    except CheckpointError:  # It was never finished, or is damaged.
-        return True
 
 
 # Reading ---------------------------------------------------------------------------------------

@@ -6,7 +6,7 @@ several ranks of a node have is written once. All ranks of a node write into one
 rank creates the file, reads it back and renames it. After each stage all ranks compare results: a
 full disk on one node is an error on every rank, and the unfinished checkpoint is deleted. Older
 checkpoints are deleted only when every rank has read its state from the new one, and only those of
-the same *run*: the training that has saved them, also after it was restored from one of them.
+the same training (``trainings``).
 
 If nodes are sites, each machine takes the place of a node here: they need not share a disk.
 """
@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
-from contextlib import closing
-from dataclasses import dataclass
+from contextlib import closing, suppress
+from dataclasses import astuple, dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -28,6 +28,7 @@ from gossip_hvd.checkpoint.directories import Directory, compare
 from gossip_hvd.checkpoint.folder import Draft, Reader
 from gossip_hvd.checkpoint.manifest import File, Manifest, file_of
 from gossip_hvd.checkpoint.state_tree import unflatten
+from gossip_hvd.checkpoint.trainings import Training, assign, training_of
 from gossip_hvd.checkpoint.value_types import COMMON, Kinds
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.job.agreement import (
@@ -41,9 +42,6 @@ from gossip_hvd.topology.nodes import Cluster
 
 SAVE, RESTORE = "save_checkpoint", "restore"
 T = TypeVar("T")
-
-runs: dict[Path, int] = {}
-"""By directory, ``Manifest.run`` of what this process has last saved there or restored."""
 
 
 @dataclass(frozen=True)
@@ -110,14 +108,21 @@ class Party:
 # Saving ----------------------------------------------------------------------------------------
 
 
-def save(party: Party, directory: Path, content: Callable[[], Content], keep: int) -> Path:
+def save(
+    party: Party,
+    directory: Path,
+    content: Callable[[], Content],
+    keep: int,
+    models: Sequence[object],
+) -> Path:
     """Write one checkpoint; all ranks must call.
 
     Args:
         party: the ranks that save.
         directory: on a disk that all nodes share, or on a disk of each node.
         content: returns what this rank saves; called here, so that all ranks see its errors.
-        keep: how many finished checkpoints of this run to keep.
+        keep: how many whole checkpoints of this training to keep.
+        models: what is trained; see ``trainings``.
 
     Returns:
         The folder of the new checkpoint.
@@ -128,7 +133,8 @@ def save(party: Party, directory: Path, content: Callable[[], Content], keep: in
     """
     mine, seen = party.together(SAVE, lambda: (content().for_header(), Directory.of(directory)))
     number, ranks = _next_number(party, seen), _gathered(party, mine)
-    known = gather_values(party.world, runs.get(directory), SAVE)  # A new node knows of none.
+    training = training_of(models, directory)
+    known = gather_values(party.world, training and training.run, SAVE)  # A new node knows of none.
     run = next((one for one in known if one is not None and one < number), number)
     header, places = party.together(SAVE, lambda: lay_out(ranks))
     draft = Draft(directory, number, party.node)
@@ -138,9 +144,9 @@ def save(party: Party, directory: Path, content: Callable[[], Content], keep: in
     try:
         party.leaders(SAVE, lambda: draft.create(header))
         party.together(SAVE, lambda: draft.write(pieces))
-        found = party.leaders(SAVE, lambda: (draft.finish(), folder.finished(directory)))
+        found = party.leaders(SAVE, draft.finish)
         party.together(SAVE, lambda: _read_back(party, directory, number, mine))
-        files, everywhere = _files(party, found)
+        files = tuple(File(*one) for one in _of_leaders(party, found and astuple(found)))
         machines = party.writers.nodes if party.cluster.machines else ()
         whole = Manifest(number, party.cluster.nodes, files, machines, run)
         party.leaders(SAVE, lambda: draft.commit(whole))
@@ -149,8 +155,10 @@ def save(party: Party, directory: Path, content: Callable[[], Content], keep: in
         # rank, the checkpoint may be complete, and other ranks may be deleting older ones.
         _forget(party, directory, number)
         raise
-    runs[directory] = run
-    party.leaders(SAVE, lambda: folder.prune(directory, whole, keep, everywhere))
+    if training is None or training.run != run:
+        assign(models, directory, training := Training(run))
+    training.whole.add(number)
+    _prune(party, directory, training, number, keep)
     return directory / folder.name_of(number)
 
 
@@ -184,16 +192,49 @@ def _read_back(party: Party, directory: Path, number: int, mine: Content) -> Non
         raise CheckpointError(f"this state could not be restored: {error}") from None
 
 
-def _files(party: Party, found: tuple[File, list[int]] | None) -> tuple[tuple[File, ...], set[int]]:
-    """All nodes' files, and the numbers of the checkpoints that are finished on all nodes."""
-    mine = None
-    if found is not None:
-        file, finished = found
-        mine = [file.nbytes, file.sha256, finished]
+def _of_leaders(party: Party, mine: object) -> list[Any]:
+    """The values of the first rank of each node."""
     every = gather_values(party.world, mine, SAVE)
-    firsts = [every[ranks[0]] for ranks in party.writers.nodes]
-    files = tuple(File(nbytes, sha256) for nbytes, sha256, _ in firsts)
-    return files, set.intersection(*(set(finished) for _, _, finished in firsts))
+    return [every[ranks[0]] for ranks in party.writers.nodes]
+
+
+def _prune(party: Party, directory: Path, training: Training, newest: int, keep: int) -> None:
+    """Delete the training's checkpoints before its last ``keep`` that are whole on all nodes."""
+    mine = party.leaders(SAVE, lambda: _survey(party, directory, training, newest, keep))
+    finished, own, whole = zip(*_of_leaders(party, mine), strict=True)
+    kept = set.intersection(*map(set, whole))
+    old = {n for its in own for n in its if len(kept) == keep and n < min(kept)}
+
+    def remove() -> None:
+        others = set(finished[party.node]) - set(own[party.node])
+        for number in folder.numbers(directory):
+            is_abandoned = training.run <= number < newest and not any(
+                number in its for its in finished
+            )
+            if is_abandoned or (number in old and number not in others):
+                folder.remove(directory, number)
+
+    party.leaders(SAVE, remove)
+
+
+def _survey(
+    party: Party, directory: Path, training: Training, newest: int, keep: int
+) -> tuple[list[int], list[int], list[int]]:
+    """This node's finished checkpoints, those of the training, and its last ``keep`` whole ones."""
+    finished = folder.finished(directory)
+    own: list[int] = []
+    whole: list[int] = []
+    for number in (n for n in reversed(finished) if training.run <= n <= newest):
+        with suppress(CheckpointError):
+            if folder.read_manifest(directory, number).run != training.run:
+                continue
+            own.append(number)
+            if len(whole) < keep:
+                if number not in training.whole:
+                    _examined(party, directory, number, ())
+                training.whole.add(number)
+                whole.append(number)
+    return finished, own, whole
 
 
 def _forget(party: Party, directory: Path, number: int) -> None:
@@ -258,14 +299,15 @@ def newest(
         prepare: called before a checkpoint is examined; may say which files this rank needs.
 
     Returns:
-        The checkpoint; None if the directory has none at all.
+        The checkpoint; None if no save into the directory has ever ended.
 
     Raises:
         CheckpointError: if there are checkpoints but none is complete; gives a reason for each.
     """
-    mine = party.together(RESTORE, lambda: folder.numbers(directory))
+    mine = party.together(RESTORE, lambda: (folder.numbers(directory), folder.finished(directory)))
     every = gather_values(party.world, mine, RESTORE)
-    candidates = sorted({n for numbers in every for n in numbers}, reverse=True)
+    candidates = sorted({n for numbers, _ in every for n in numbers}, reverse=True)
+    unfinished = {n for numbers, finished in every for n in numbers if n not in finished}
     refused: list[str] = []
     for number in candidates:
         prepared = prepare(number)
@@ -284,10 +326,14 @@ def newest(
                 )
             return found
         refused.append(f"{folder.name_of(number)}: {why}")
-    if refused:
+    # A gap in the numbers shows that a save has ended, and has pruned.
+    if not unfinished == set(candidates) == set(range(len(candidates))):
         raise CheckpointError(
             f"no checkpoint in {directory} is whole. Refused " + " ".join(refused)
         )
+    if refused and party.world.rank == 0:
+        text = f"the first save into {directory} was never finished, so nothing is restored."
+        messages.warn("refused checkpoint", text)
     return None
 
 

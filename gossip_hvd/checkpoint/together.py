@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -10,8 +10,9 @@ from typing import Any, TypeVar
 import numpy as np
 
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.checkpoint.job import RESTORE, Found, Party, newest, runs
+from gossip_hvd.checkpoint.job import RESTORE, Found, Party, newest
 from gossip_hvd.checkpoint.sites import Restore
+from gossip_hvd.checkpoint.trainings import Training, assign
 from gossip_hvd.job import session
 from gossip_hvd.topology.sites import AUTO
 
@@ -35,6 +36,7 @@ def with_all_ranks(action: Callable[[Party], T]) -> T:
 
 def load_newest(
     directory: Path,
+    models: Sequence[object],
     *,
     own: Callable[[Party, Found], Any] | None,
     mean: Callable[[Found], Any],
@@ -44,6 +46,7 @@ def load_newest(
 
     Args:
         directory: of all checkpoints.
+        models: those that go on with the checkpoint's training; see ``trainings``.
         own: reads the state that this rank has saved; None to start from the mean in any case.
         mean: reads one state for all nodes.
         load: gives model and optimizer the state.
@@ -70,7 +73,7 @@ def load_newest(
             return None
         state, merged = party.together(RESTORE, lambda: read(party, found))
         party.together(RESTORE, lambda: load(state, found))
-        runs[directory] = found.whole.run
+        assign(models, directory, Training(found.whole.run, {found.whole.number}))
         return party, found, state, merged
 
     return None if session.current().roster.joins_sites else with_all_ranks(attempt)

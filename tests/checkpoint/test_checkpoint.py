@@ -65,8 +65,8 @@ def content(number: int) -> Callable[[], Content]:
     return lambda: Content(tree, [n.name for n in named], made)
 
 
-def saved(directory: Path, number: int, keep: int = 9) -> Path:
-    return save(PARTY, directory, content(number), keep)
+def saved(directory: Path, number: int, keep: int = 9, model: object = Single) -> Path:
+    return save(PARTY, directory, content(number), keep, [model])
 
 
 def number_in(directory: Path) -> int:
@@ -131,9 +131,12 @@ class Member:
 def test_a_checkpoint_that_only_some_nodes_have_does_not_count_as_kept(tmp_path: Path) -> None:
     """Each node has its own disk. One node lost checkpoint 2, the other checkpoint 3."""
     ranks, disks = Ranks(2), [tmp_path / "disk0", tmp_path / "disk1"]
+    models = [Single(), Single()]
 
     def store(number: int, keep: int) -> None:
-        ranks.each(lambda party, rank: save(party, disks[rank], content(number), keep))
+        ranks.each(
+            lambda party, rank: save(party, disks[rank], content(number), keep, [models[rank]])
+        )
 
     def found() -> int:
         numbers = ranks.each(lambda party, rank: newest(party, disks[rank]))
@@ -145,7 +148,7 @@ def test_a_checkpoint_that_only_some_nodes_have_does_not_count_as_kept(tmp_path:
     folder.remove(disks[0], 2)
     folder.remove(disks[1], 3)
     store(4, keep=2)
-    assert [folder.numbers(disk) for disk in disks] == [[1, 3, 4], [1, 2, 4]]
+    assert [folder.numbers(disk) for disk in disks] == [[0, 1, 3, 4], [0, 1, 2, 4]]
     change_a_bit(disks[0] / name_of(4))
     assert found() == 1, "keep=2 must keep two checkpoints that all nodes have"
     store(5, keep=2)
@@ -160,8 +163,8 @@ def test_a_node_with_an_empty_disk_deletes_no_checkpoint_of_other_nodes(
     for number in range(4):
         if number == 3:
             disks[1].rename(tmp_path / "unmounted")
-        ranks.each(lambda party, rank: save(party, disks[rank], content(0), 3))
-    assert [folder.numbers(disk) for disk in disks] == [[1, 2, 3], [3]]
+        ranks.each(lambda party, rank: save(party, disks[rank], content(0), 3, [ranks]))
+    assert [folder.numbers(disk) for disk in disks] == [[0, 1, 2, 3], [3]]
 
 
 def test_only_the_owner_can_read_the_files(tmp_path: Path) -> None:
@@ -584,13 +587,24 @@ def test_state_that_is_not_plain_is_refused_by_name() -> None:
             flatten(value, (np.ndarray,))
 
 
-def test_a_training_prunes_only_its_own_checkpoints_also_after_a_restart(tmp_path: Path) -> None:
-    for _ in range(2):
-        saved(tmp_path, 0, keep=2)
-    del job.runs[tmp_path]  # Another program saves there.
-    for _ in range(3):
-        saved(tmp_path, 1, keep=2)
-    assert folder.numbers(tmp_path) == [0, 1, 3, 4]
-    job.runs[tmp_path] = newest(PARTY, tmp_path).whole.run  # as a restore does
-    saved(tmp_path, 1, keep=1)
-    assert folder.numbers(tmp_path) == [0, 1, 5]
+def test_a_training_prunes_only_its_own_checkpoints(tmp_path: Path) -> None:
+    first, second = Single(), Single()
+    for model in (first, second) * 3:
+        saved(tmp_path, 0, keep=2, model=model)
+    assert folder.numbers(tmp_path) == [2, 3, 4, 5]
+    change_manifest(tmp_path / name_of(3), version=manifest.VERSION + 1)
+    saved(tmp_path, 1, keep=1, model=first)
+    assert folder.numbers(tmp_path) == [3, 5, 6]
+
+
+def test_a_first_save_that_one_of_two_disks_has_not_finished_is_no_checkpoint(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    ranks, disks = Ranks(2), [tmp_path / "disk0", tmp_path / "disk1"]
+    ranks.each(lambda party, rank: save(party, disks[rank], content(0), 1, [ranks]))
+    (disks[1] / name_of(0) / "manifest.json").unlink()
+    assert ranks.each(lambda party, rank: newest(party, disks[rank])) == [None, None]
+    assert "was never finished, so nothing is restored" in caplog.text
+    folder.remove(disks[1], 0)  # A disk that is not mounted is no reason to begin anew.
+    with pytest.raises(CheckpointError, match="is whole"):
+        ranks.each(lambda party, rank: newest(party, disks[rank]))

@@ -36,7 +36,7 @@ ARRAYS = Format(
 
 
 def saved(directory: Path, state: Any, form: Format = ARRAYS) -> Path:
-    return save(PARTY, directory, lambda: form.content(state), keep=1)
+    return save(PARTY, directory, lambda: form.content(state), 1, [Empty])
 
 
 def found_in(directory: Path) -> Found:
@@ -85,7 +85,7 @@ def test_what_could_not_be_restored_is_refused_and_the_older_checkpoint_stays(
 def test_a_container_that_cannot_keep_its_type_comes_back_plain_with_a_word(tmp_path: Path) -> None:
     said: list[str] = []
     state = UserDict(a=namedtuple("Local", "x y")(1, 2))
-    save(PARTY, tmp_path, lambda: ARRAYS.content(state, "extra", said.append), 1)
+    save(PARTY, tmp_path, lambda: ARRAYS.content(state, "extra", said.append), 1, [Empty])
     assert repr(restored(tmp_path)) == "{'a': (1, 2)}"
     assert said == [
         "extra is a UserDict, and comes back as a dict.",
@@ -115,7 +115,7 @@ def test_directories_that_differ_by_accident_are_refused(
 ) -> None:
     with pytest.raises(CheckpointError, match=f"{names[0]} and rank 1 in .*{names[1]}"):
         Ranks(2).each(
-            lambda party, i: save(party, tmp_path / names[i], lambda: ARRAYS.content(0), 1)
+            lambda party, i: save(party, tmp_path / names[i], lambda: ARRAYS.content(0), 1, [Empty])
         )
     assert not list(tmp_path.iterdir())
     assert compared(names, used=True) == "", "a job that has saved there must go on"
@@ -149,7 +149,9 @@ def test_a_tilde_is_the_home_unless_it_follows_a_dot() -> None:
 
 
 def merged(directory: Path, part: str, states: Sequence[Any]) -> Any:
-    Ranks(2).each(lambda p, i: save(p, directory, lambda: ARRAYS.content({part: states[i]}), 1))
+    Ranks(2).each(
+        lambda p, i: save(p, directory, lambda: ARRAYS.content({part: states[i]}), 1, [Empty])
+    )
     with closing(Merge(found_in(directory))) as files:
         if part == "optimizer":
             state = files.optimizer([part], ARRAYS.from_saved)
@@ -161,7 +163,7 @@ def merged(directory: Path, part: str, states: Sequence[Any]) -> Any:
 
 def test_the_mean_leaves_out_a_missing_file_and_its_mass(tmp_path: Path) -> None:
     states = [{"model": {"w": np.array([value])}} for value in (100.0, 2.0, 6.0)]
-    Ranks(3).each(lambda p, i: save(p, tmp_path, lambda: ARRAYS.content(states[i]), 1))
+    Ranks(3).each(lambda p, i: save(p, tmp_path, lambda: ARRAYS.content(states[i]), 1, [Empty]))
     found = found_in(tmp_path)
     (found.path / NODE).unlink()
     with closing(Merge(Found(tmp_path, found.whole, missing=(0,)))) as files:

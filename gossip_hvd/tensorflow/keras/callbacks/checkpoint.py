@@ -173,8 +173,6 @@ class GossipCheckpoint(Callback):
                 "training a directory of its own. To go on from them, raise epochs."
             )
         finished_fits.pop(self.directory, None)
-        if not is_same_model:
-            job.runs.pop(self.directory, None)
         self._has_saved = last.has_saved and is_same_model
         return self.resume and not (self._has_saved and is_repeated)
 
@@ -259,7 +257,9 @@ class GossipCheckpoint(Callback):
                 state["monitors"] = snapshot["monitors"]
             return FORMAT.content(state)
 
-        path = with_all_ranks(lambda party: job.save(party, self.directory, content, self.keep))
+        path = with_all_ranks(
+            lambda party: job.save(party, self.directory, content, self.keep, [self.model])
+        )
         self._has_saved = True
         return path
 
@@ -291,6 +291,7 @@ class GossipCheckpoint(Callback):
             self.model.optimizer.enter_job()
         loaded = load_newest(
             self.directory,
+            [self.model],
             own=_state if self._all_have_the_newest() else None,
             mean=lambda found: _mean(found, self._layers(), buffers_among(self._variables())),
             load=lambda state, found: self._load(state["variables"], found),

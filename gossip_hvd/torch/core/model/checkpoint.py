@@ -96,7 +96,8 @@ def save_checkpoint(
         extra: further values of this rank: tensors, numbers, strings, containers, enums,
             dataclasses and others that keep their type.
             See docs/reference/checkpoints.md, "Values".
-        keep: how many complete checkpoints to keep.
+        keep: how many whole checkpoints of this training to keep. Another training begins with a
+            new model that has not restored from the directory.
         drain: whether to complete an exchange that is in flight, instead of saving it too.
 
     Returns:
@@ -135,7 +136,8 @@ def save_checkpoint(
             messages.warn(f"changed containers: {text}", f"save_checkpoint: {text}", once=True)
         return found
 
-    path = with_all_ranks(lambda party: job.save(party, located(directory), content, keep))
+    trained = _trained(models, optimizers)
+    path = with_all_ranks(lambda party: job.save(party, located(directory), content, keep, trained))
     if session.current().world.rank == 0:
         messages.detail(f"saved {path}")
     if joins := _joins():
@@ -172,7 +174,7 @@ def restore(
             another method or other options.
 
     Returns:
-        What was found, or None if there is no checkpoint.
+        What was found, or None if no save into the directory has ever ended.
 
     Raises:
         CheckpointError: on every rank, if there are checkpoints but none is complete, or if the
@@ -196,6 +198,7 @@ def restore(
         gossip.drain()
     loaded = load_newest(
         located(directory),
+        _trained(models, optimizers),
         own=None if merge else _own,
         mean=lambda found: _mean(found, models, optimizers),
         load=lambda state, _: _load(state, models, optimizers),
@@ -215,6 +218,12 @@ def restore(
         party.together(RESTORE, lambda: _set_generators(state["random"]))
     _log_restored(party, found, merged)
     return Restored(found.path, state["extra"], merged, rounds)
+
+
+def _trained(models: Mapping[str, Model], optimizers: Mapping[str, Optimizer]) -> list[object]:
+    """What tells this training from others: its layers, which stay when a model is wrapped."""
+    layers = [one for model in models.values() for one in model.modules() if one._parameters]
+    return [*(layers or models.values() or optimizers.values())] or [session.current().world]
 
 
 def _joins() -> CheckpointJoins | None:
