@@ -77,6 +77,7 @@ class _Walk:
 
     def __init__(self, tensors: Collection[type], kinds: Kinds, changed: Changed | None) -> None:
         self._tensors, self._kinds, self._changed = tensors, kinds, changed
+        self._of_tensors = [(kind, kind.tensors) for kind in kinds if kind.tensors]
         self.found: list[Named] = []
 
     def simplified(self, item: Any, place: str, depth: int, hashed: bool = False) -> Any:
@@ -89,6 +90,9 @@ class _Walk:
                 f"{place:.200}… is nested more than {DEEPEST} levels deep, or holds itself."
             )
         if kind in self._tensors and not hashed:
+            for special, takes in self._of_tensors:
+                if takes(item):
+                    return {special.name: self.simplified(special.encode(item), place, depth + 1)}
             self.found.append(Named(place, item))
             return {"tensor": len(self.found) - 1}
         if kind is dict:

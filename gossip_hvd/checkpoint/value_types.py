@@ -1,8 +1,8 @@
 """Converts Python and NumPy types that JSON does not have to simpler values, and back.
 
-Classes of the user's program (enums, named tuples, dataclasses) are looked up in modules that are
-already imported, and none of their code is run. So a damaged or hostile file can neither import nor
-call anything.
+Classes of the user's program (enums, named tuples, dataclasses, plain objects) are looked up in
+modules that are already imported, and none of their code is run. So a damaged or hostile file can
+neither import nor call anything.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ class Kind:
             reason.
         decode: converts the simpler value back.
         hashed: whether the parts of a value are hashed, so that none can be a tensor.
+        tensors: says which tensors are of this kind, since they are not plain arrays.
     """
 
     name: str
@@ -49,6 +50,7 @@ class Kind:
     encode: Callable[[Any], Any]
     decode: Callable[[Any], Any]
     hashed: bool = False
+    tensors: Callable[[Any], bool] | None = None
 
 
 Kinds = Sequence[Kind]
@@ -144,6 +146,30 @@ def _record(address: Any, values: Any) -> Any:
     for name, value in values.items():
         object.__setattr__(made, name, value)  # The class's own code is not run.
     return made
+
+
+def _is_plain(kind: type) -> bool:
+    """Whether a class's attributes are all of its state, and no syntax runs any of its code."""
+    members = (member for base in kind.__mro__[:-1] for member in vars(base).items())
+    special = {name for name, value in members if name.startswith("__") and callable(value)}
+    return bool(kind.__dictoffset__) and special <= {"__init__", "__repr__", "__annotate_func__"}
+
+
+def _encode_object(value: Any) -> list[Any]:
+    _refuse_others(value, [*vars(value)])
+    return [_address(type(value)), dict(vars(value))]
+
+
+def _object(address: Any, attributes: Any) -> Any:
+    if not _is_plain(kind := class_of(address)):
+        raise ValueError(f"{kind.__name__} is no plain class")
+    made: Any = object.__new__(kind)
+    vars(made).update(attributes)
+    return made
+
+
+OBJECT = Kind("object", _is_plain, _encode_object, lambda saved: _object(*saved))
+"""For a framework whose optimizers keep objects in their state, such as GaLore's projectors."""
 
 
 def _refuse_others(value: Any, names: Sequence[str]) -> None:

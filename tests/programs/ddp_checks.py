@@ -350,8 +350,8 @@ def checkpoints() -> None:
     first, second = (ddp.attach(*run, timing="delayed") for run in runs)
     assert first.restore(FOLDER / "saved") is None
     train(*runs[0])
-    first.save_checkpoint(FOLDER / "saved", extra=node())
-    assert second.restore(FOLDER / "saved").extra == node()
+    first.save_checkpoint(FOLDER / "saved", optimizer=runs[0][1], extra=node())
+    assert second.restore(FOLDER / "saved", optimizer=runs[1][1]).extra == node()
     for run in runs:
         train(*run, range(4, 7))
     assert of_ranks(runs[0][0].parameters()) == of_ranks(runs[1][0].parameters())
@@ -359,25 +359,32 @@ def checkpoints() -> None:
 
 @check
 def checkpoints_of_several_optimizers() -> None:
-    def run(resumes: bool) -> list[str]:
-        model, _ = made()
-        parts = model.module.named_children()
-        every = {name: torch.optim.Adam(part.parameters()) for name, part in parts}
-        gossip, *_ = (ddp.attach(model, one, method="crossover") for one in every.values())
-        if resumes:
-            gossip.restore(FOLDER / "all", optimizer=every)
-        for step in range(resumes, 3):
-            model.zero_grad()
-            model(batch(step)).square().mean().backward()
-            for one in every.values():
+    def run(folder: str, resumes_by: int | None = None, **options: Any) -> list[str]:
+        """Two models, of which the first has several optimizers."""
+        (model, _), (second, _) = made(), made()
+        pairs = [(model, part) for part in model.module.children()] + [(second, second)]
+        every = [torch.optim.Adam(part.parameters()) for _, part in pairs]
+        gossips = [ddp.attach(m, one, **GOSSIP) for (m, _), one in zip(pairs, every, strict=True)]
+        if resumes_by is not None:
+            gossips[resumes_by].restore(FOLDER / folder, **options)
+            assert [bool(one.state) for one in every].count(True) == (
+                len(every) if folder == "all" else 1
+            )
+        for step in range(resumes_by is not None, 3):
+            for one in (model, second):
+                one.zero_grad()
+                one(batch(step)).square().mean().backward()
+            for one in every:
                 one.step()
             if step == 0:
-                with warned("saves one of this model's optimizers"):
-                    gossip.save_checkpoint(FOLDER / "one")
-                gossip.save_checkpoint(FOLDER / "all", optimizer=every)
-        return of_ranks(model.parameters())
+                gossips[0].save_checkpoint(FOLDER / "all")
+                gossips[0].save_checkpoint(FOLDER / "one", optimizer=every[0])
+        return of_ranks([*model.parameters(), *second.parameters()])
 
-    assert run(False) == run(True)
+    assert run("all") == run("all", 0) == run("all", -1)
+    run("all", -1, merge=True)
+    with warned("holds 1 attached optimizers"):  # as those of earlier releases do
+        run("one", 0)
 
 
 @check

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -242,10 +242,8 @@ class Attached(TorchGossip):
         for name, part in state.items():
             if not has_state(part):
                 raise ConfigError(f"steps: {name} has no state_dict and load_state_dict.")
-        collect_dropped_models()
         parts = self._saved()
-        others = (getattr(one.optimizer.found(), "gossip", None) for one in trainings(running()))
-        for i, other in enumerate(one for one in others if isinstance(one, Attached)):
+        for i, other in _all_attached().items():
             known = [*map(id, parts.values())]
             parts |= {f"{name} {i}": v for name, v in other._saved().items() if id(v) not in known}
         return Steps(start, stop, TorchLoopState(parts | self._more_parts(state)))
@@ -281,27 +279,62 @@ class Attached(TorchGossip):
         self._has_merged = True
 
     def save_checkpoint(self, directory: str | Path, **options: Any) -> Path:
-        """``hvd.save_checkpoint`` with this model and optimizer; all ranks must call."""
-        if "optimizer" not in options and self._shares_model():
-            messages.warn(
-                "one optimizer saved",
-                "save_checkpoint saves one of this model's optimizers. For all, give it and "
-                'restore optimizer={"first": first, "second": second}.',
-                where="rank_0",
-                once_for=self,
-            )
-        return checkpoint.save_checkpoint(directory, **self._saved() | options)
+        """``hvd.save_checkpoint`` with all attached optimizers and their models; all ranks call.
 
-    def restore(self, directory: str | Path, **options: Any) -> checkpoint.Restored | None:
-        """``hvd.restore`` with this model and optimizer; all ranks must call."""
-        return checkpoint.restore(directory, **self._saved() | options)
+        Pass ``optimizer`` to save only that, with this model or with the one that you pass.
+        """
+        models, optimizers = self._targets(options)
+        return checkpoint.save_checkpoint(
+            directory, **options | {"model": models, "optimizer": optimizers}
+        )
 
-    def _shares_model(self) -> bool:
-        others = [one for one in trainings(running()) if one is not self._training]
-        return any(p in one.parameters.names for one in others for p in self._module.parameters())
+    def restore(
+        self, directory: str | Path, *, merge: bool = False, **given: Any
+    ) -> checkpoint.Restored | None:
+        """``hvd.restore`` with the ``model`` and ``optimizer`` of ``save_checkpoint``; all call."""
+        if unknown := given.keys() - {"model", "optimizer"}:
+            raise TypeError(f"restore() got an unexpected keyword argument {min(unknown)!r}")
+        return checkpoint.restore_into(directory, partial(self._targets, given), merge)
+
+    def _targets(
+        self, given: Mapping[str, Any], saved: Collection[str] | None = None
+    ) -> checkpoint.Targets:
+        """Return what a checkpoint is to hold, or what one with these optimizers is loaded into.
+
+        The optimizer that saves has the name ``""``, and the others their numbers among all.
+        """
+        every = {"": self} if "optimizer" in given else _all_attached()
+        own = next((name for name, one in every.items() if one is self), "")
+        absent = every.keys() - set(saved or ())
+        if saved is not None and len(saved) == len(every) and len(absent) == 1:
+            (own,) = absent  # It has saved, which another one than this may have done.
+        named = {"": every.pop(own, self)} | every
+        if saved is not None and "optimizer" not in given:
+            if len(saved) != len(named):
+                messages.warn(
+                    "other optimizers",
+                    f"the checkpoint holds {len(saved)} attached optimizers, and the job has "
+                    f"{len(named)}. Only those that both have are restored, with their models.",
+                    where="rank_0",
+                    once_for=self,
+                )
+            named = {name: one for name, one in named.items() if name == "" or name in saved}
+        models = {one._module: name for name, one in reversed(named.items())}
+        optimizers = {name: one._training.optimizer.itself for name, one in named.items()}
+        return (
+            checkpoint.by_name(given.get("model", {name: m for m, name in models.items()})),
+            checkpoint.by_name(given.get("optimizer", optimizers)),
+        )
 
     def _saved(self) -> dict[str, Any]:
         return {"model": self._module, "optimizer": self._training.optimizer.itself}
+
+
+def _all_attached() -> dict[str, Attached]:
+    """Return what ``attach`` has returned and the program still has, numbered from ``"0"``."""
+    collect_dropped_models()
+    found = (getattr(one.optimizer.found(), "gossip", None) for one in trainings(running()))
+    return {f"{i}": one for i, one in enumerate(one for one in found if isinstance(one, Attached))}
 
 
 class NoneCompressor:

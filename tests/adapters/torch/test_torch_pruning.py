@@ -136,5 +136,5 @@ def random_history(me: Rank, seed: int) -> set[str]:
 
 @on_ranks(PAIR)
 def test_the_newest_whole_checkpoint_opens_after_any_history(me: Rank) -> None:
-    seen = set().union(*(random_history(me, seed) for seed in range(max(4, repeats(12)))))
+    seen = set().union(*(random_history(me, seed) for seed in range(repeats(8))))
     assert seen == {"killed", "pruned", "restored", "restored an older one"}

@@ -130,6 +130,47 @@ def test_a_schedule_continues_from_a_checkpoint(me: Rank) -> None:
     assert first + rates(optimizer, schedule, 7) == whole
 
 
+class Projector:
+    """What GaLore keeps in its optimizer's state."""
+
+    def __init__(self, basis: torch.Tensor) -> None:
+        self.basis = basis
+
+
+@on_ranks(PAIR)
+def test_sparse_momentum_and_objects_of_an_optimizer_resume_to_the_bit(me: Rank) -> None:
+    def made() -> tuple[Any, Any]:
+        torch.manual_seed(0)
+        model = torch.nn.Embedding(20, 3, sparse=True)
+        sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        return model, hvd.DistributedOptimizer(sgd, model.named_parameters(), method="crossover")
+
+    def train(model: Any, optimizer: Any) -> list[Any]:
+        for step in range(3):
+            optimizer.zero_grad()
+            model(torch.tensor([step, 1, 1, 5 + me.rank])).square().mean().backward()
+            optimizer.step()
+        return model.weight.tolist()
+
+    model, optimizer = made()
+    train(model, optimizer)
+    matrix = torch.eye(4)
+    layouts = [matrix.to_sparse_csr(), matrix.to_sparse_csc(), matrix.to_sparse_bsr((2, 2))]
+    optimizer.state[model.weight]["projector"] = Projector(matrix)
+    with directory(me) as path:
+        hvd.save_checkpoint(path, model=model, optimizer=optimizer, extra=layouts)
+        whole = train(model, optimizer)
+        for merge in (True, False):
+            model, optimizer = made()
+            found = hvd.restore(path, model=model, optimizer=optimizer, merge=merge)
+            state = optimizer.state[model.weight]
+            assert state["momentum_buffer"].is_sparse
+            assert torch.equal(state["projector"].basis, matrix)
+            assert (train(model, optimizer) == whole) is not merge
+    assert [one.layout for one in found.extra] == [one.layout for one in layouts]
+    assert all(torch.equal(one.to_dense(), matrix) for one in found.extra)
+
+
 class Images(torch.Tensor):
     """A user's subclass of ``torch.Tensor``."""
 
@@ -138,7 +179,6 @@ class Images(torch.Tensor):
 def test_tensors_without_plain_values_are_refused_with_their_path(me: Rank) -> None:
     wrong = {
         "extra/a is a Images; only": torch.ones(2).as_subclass(Images),
-        "extra/a is a .*sparse": torch.eye(2).to_sparse(),
         "extra/a is a .*device meta": torch.empty(2, device="meta"),
     }
     with directory(me) as path:

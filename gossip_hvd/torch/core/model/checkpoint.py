@@ -11,7 +11,7 @@ See docs/reference/checkpoints.md. Files are plain tensors and JSON; nothing is 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -48,6 +48,8 @@ PARTS = ("model", "optimizer", "gossip")
 
 Model = torch.nn.Module
 Optimizer = torch.optim.Optimizer
+Targets = tuple[dict[str, Model], dict[str, Optimizer]]
+"""Models and optimizers by their names in a checkpoint."""
 
 
 @dataclass(frozen=True)
@@ -117,7 +119,7 @@ def save_checkpoint(
     """
     if keep < 1:
         raise ConfigError(f"keep={keep}: expected 1 checkpoint or more.")
-    models, optimizers = _by_name(model), _by_name(optimizer)
+    models, optimizers = by_name(model), by_name(optimizer)
     gossip = {name: one.state_dict(drain=drain) for name, one in _gossips(optimizers).items()}
 
     def content() -> Content:
@@ -188,7 +190,21 @@ def restore(
         >>> found.extra["epoch"] + 1 if found else 0
         0
     """
-    models, optimizers = _by_name(model), _by_name(optimizer)
+    return restore_into(directory, lambda _: (by_name(model), by_name(optimizer)), merge)
+
+
+def restore_into(
+    directory: str | Path, targets: Callable[[Collection[str] | None], Targets], merge: bool
+) -> Restored | None:
+    """Do what ``restore`` does, for a caller that fits its names to the checkpoint.
+
+    Args:
+        directory: as for ``restore``.
+        targets: returns what is to be loaded, given the names of the checkpoint's distributed
+            optimizers; given None, all that may be loaded.
+        merge: as for ``restore``.
+    """
+    models, optimizers = targets(None)
     gossips = _gossips(optimizers)
     if joins := _joins():
         joins.directory = located(directory)
@@ -200,14 +216,14 @@ def restore(
         located(directory),
         _trained(models, optimizers),
         own=None if merge else _own,
-        mean=lambda found: _mean(found, models, optimizers),
-        load=lambda state, _: _load(state, models, optimizers),
+        mean=lambda found: _mean(found, targets),
+        load=lambda state, _: _load(state, targets),
     )
     if loaded is None:
         return None
     party, found, state, merged = loaded
     rounds = {}
-    for name, gossip in gossips.items():
+    for name, gossip in _gossips(targets(state["gossip"])[1]).items():
         gossip._model.at_next_reduction.pop(START_CHECK, None)
         if merged:
             gossip.begin_at(state["gossip"].get(name, 0))
@@ -276,12 +292,13 @@ def _own(party: Party, found: Found) -> Any:
     return job.state_of(found, party.node, party.place, from_saved, KINDS)
 
 
-def _mean(found: Found, models: Mapping[str, Any], optimizers: Mapping[str, Any]) -> dict[str, Any]:
+def _mean(found: Found, targets: Callable[[Collection[str]], Targets]) -> dict[str, Any]:
     """One state for all nodes: the mean of weights and optimizers, and otherwise rank 0's."""
     files = Merge(found, KINDS)
     try:
         gossip = files.plain(["gossip"])
         masses = _masses(gossip)
+        models, optimizers = targets(gossip[0])
         models = {n: _as_saved(m, partial(files.has_key, ["model", n])) for n, m in models.items()}
         local = {name: _local(files, name, model) for name, model in models.items()}
         tensors = {p for its in local.values() for p in its.values()}
@@ -385,12 +402,12 @@ def _masses(gossip: list[Any]) -> list[float]:
     return [mass for masses in every for mass in masses]
 
 
-def _load(state: Any, models: Mapping[str, Model], optimizers: Mapping[str, Optimizer]) -> None:
+def _load(state: Any, targets_of: Callable[[Collection[str]], Targets]) -> None:
     """Load the saved state into models and optimizers."""
     has_extra = isinstance(state, dict) and "extra" in state
     if not has_extra or not all(isinstance(state.get(part), dict) for part in PARTS):
         raise CheckpointError("save_checkpoint has not written this file.")
-    for what, targets in (("model", models), ("optimizer", optimizers)):
+    for what, targets in zip(("model", "optimizer"), targets_of(state["gossip"]), strict=True):
         if not set(targets) <= set(state[what]):
             raise CheckpointError(
                 f"it contains {what}s {sorted(state[what])}, but {sorted(targets)} were asked for."
@@ -417,7 +434,7 @@ def _as_saved(model: Any, is_saved: Callable[[str], bool]) -> Any:
     return torch.nn.ModuleDict({"module": plain}) if is_saved(f"module.{first}") else model
 
 
-def _by_name(given: Any) -> dict[str, Any]:
+def by_name(given: Any) -> dict[str, Any]:
     """Models or optimizers by name; a single one has the name ``""``."""
     if given is None:
         return {}

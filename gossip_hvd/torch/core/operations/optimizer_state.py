@@ -72,39 +72,19 @@ def _broadcast(
     else:
         broadcast_tensors(views, root_rank, f"{name}.tensors", process_set)
     if not is_root:
-        for i, shape, is_coalesced in reversed(header["sparse"]):
-            tensors[i] = _sparse_tensor(tensors.pop(), tensors[i], shape, is_coalesced)
         state = unflatten(header["tree"], len(tensors), lambda i: tensors[i], KINDS)
         dtensors.load_shards(optimizer, state)
 
 
 def _encoded(state: Any) -> tuple[bytes, list[torch.Tensor]]:
-    """The header that the root sends first, and the tensors that follow.
-
-    A sparse tensor, such as SGD's momentum of an embedding, is replaced by its values. Its indices
-    follow all other tensors.
-    """
+    """The header that the root sends first, and the tensors that follow."""
     try:
         tree, named = flatten(state, TENSORS, "state", KINDS)
-        parts = [(one.tensor, one.name) for one in named]
-        sparse = [(i, t.shape, t.is_coalesced()) for i, (t, _) in enumerate(parts) if t.is_sparse]
-        for i, *_ in sparse:
-            whole, name = parts[i]
-            parts[i] = whole._values(), name
-            parts.append((whole._indices(), name))
-        tensors = [on_the_host(*part) for part in parts]
+        tensors = [on_the_host(one.tensor, one.name) for one in named]
     except CheckpointError as error:
         return json.dumps({"refused": str(error)}).encode(), []
     kinds = [[list(t.shape), str(t.dtype).removeprefix("torch.")] for t in tensors]
-    return json.dumps({"tree": tree, "tensors": kinds, "sparse": sparse}).encode(), tensors
-
-
-def _sparse_tensor(
-    indices: torch.Tensor, values: torch.Tensor, shape: list[int], is_coalesced: bool
-) -> torch.Tensor:
-    """Return a tensor whose rows are the root's, since coalescing would change later sums."""
-    tensor = torch.sparse_coo_tensor(indices, values, shape, device="cpu", check_invariants=False)
-    return tensor._coalesced_(is_coalesced)
+    return json.dumps({"tree": tree, "tensors": kinds}).encode(), tensors
 
 
 def broadcast_bytes(data: bytes, root_rank: int, name: str, process_set: Any) -> bytes:

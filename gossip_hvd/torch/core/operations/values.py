@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from gossip_hvd.checkpoint.value_types import COMMON, Kind, Kinds, exactly
+from gossip_hvd.checkpoint.value_types import COMMON, OBJECT, Kind, Kinds, exactly
 from gossip_hvd.errors import CheckpointError
 
 TENSORS = (torch.Tensor,)
@@ -22,7 +22,7 @@ def on_the_host(tensor: torch.Tensor, where: str) -> torch.Tensor:
         where: its place in the state, for errors.
 
     Raises:
-        CheckpointError: for a sparse or quantised tensor, or one of device "meta".
+        CheckpointError: for a quantized tensor, or one of device "meta".
     """
     if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_meta:
         raise CheckpointError(
@@ -66,6 +66,32 @@ def _to_array(saved: torch.Tensor | list[Any]) -> np.ndarray[Any, Any]:
     return array
 
 
+def _is_sparse(tensor: torch.Tensor) -> bool:
+    return "sparse" in str(tensor.layout)
+
+
+def _sparse_parts(tensor: torch.Tensor) -> list[Any]:
+    """Layout, shape, indices and values. Repeated rows stay, since their sum would round."""
+    tensor = tensor.detach()
+    if tensor.is_sparse:
+        parts = [tensor._indices(), tensor._values(), tensor.is_coalesced()]
+    elif tensor.layout in (torch.sparse_csr, torch.sparse_bsr):
+        parts = [tensor.crow_indices(), tensor.col_indices(), tensor.values()]
+    else:
+        parts = [tensor.ccol_indices(), tensor.row_indices(), tensor.values()]
+    return [tensor.layout, tensor.shape, *parts]
+
+
+@torch.inference_mode(False)
+def _sparse_tensor(saved: list[Any]) -> torch.Tensor:
+    layout, shape, *parts = saved
+    how: dict[str, Any] = {"size": shape, "check_invariants": True}
+    if layout != torch.sparse_coo:
+        return torch.sparse_compressed_tensor(*parts, layout=layout, device="cpu", **how)
+    indices, values, is_coalesced = parts
+    return torch.sparse_coo_tensor(indices, values, device="cpu", **how)._coalesced_(is_coalesced)
+
+
 KINDS: Kinds = (
     *COMMON,
     Kind(
@@ -85,5 +111,7 @@ KINDS: Kinds = (
     ),
     Kind("torch.device", lambda kind: kind is torch.device, str, torch.device),
     exactly(np.ndarray, _from_array, _to_array),
+    Kind("torch.sparse", lambda _: False, _sparse_parts, _sparse_tensor, tensors=_is_sparse),
+    OBJECT,
 )
 """How each type of value is converted to plain values and tensors, and back."""
