@@ -381,7 +381,7 @@ def number_in(variable: str) -> int:
 
 
 def on_node_loss_setting(argument: str | None = None) -> str:
-    """Return what follows the loss of a node; machines that meet by address continue by default."""
+    """Return what follows the loss of a node; machines that meet by address survive by default."""
     if given("MEET") and not given("ON_NODE_LOSS", argument):
         return "continue"
     return str(setting("ON_NODE_LOSS", argument))

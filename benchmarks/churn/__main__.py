@@ -250,6 +250,7 @@ def main() -> int:
                 environ |= {
                     "GOSSIP_HVD_MACHINES": f"{asked.hosts}",
                     "GOSSIP_HVD_MEET_TIMEOUT": "120",
+                    "GOSSIP_HVD_ON_NODE_LOSS": "continue",
                 }
                 torchrun = [
                     "-m",

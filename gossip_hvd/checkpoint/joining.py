@@ -35,11 +35,13 @@ class CheckpointJoins:
     Attributes:
         directory: from which the script restores, if it has said so. Checkpoints in other folders,
             such as that of the best model, are no place to resume at.
+        admit_again: repeats ``admit``, if a function of ``on_terminate`` has just saved there.
     """
 
     def __init__(self, current: Session, form: Format, models: Callable[[], list[Any]]) -> None:
         self._session = current
         self.directory: Path | None = None
+        self.admit_again: Callable[[], None] | None = None
         self._has_saved = self._goes_on_together = False
         self._collect: Callable[[], Any] = dict
         self._load: Callable[[Any], None] = lambda _: None
@@ -56,12 +58,18 @@ class CheckpointJoins:
         """Give the state to machines that wait, and take them in; all ranks call after saving."""
         if self.directory not in (None, directory):
             return
-        if self._has_saved:
+
+        def commit() -> None:
             self._collect = lambda: [self._goes_on_together, self.directory is None, collect()]
             try:
                 self._commits.commit(lambda: None)
             finally:
                 self._collect = dict
+
+        if self._has_saved:
+            commit()
+        if self.directory and self._session.terminator.is_saving:
+            self.admit_again = commit
         self._has_saved = True
         self._session.operations.on_submit = self._note_collective
 

@@ -67,9 +67,13 @@ class Terminator:
         has_loop: whether the steps are known to be made in a Python loop.
         thread: the one that runs the training loop.
         callbacks: run after the last step, in order.
+        is_saving: whether they run now.
         nodes: returns the groups of ranks that can leave while the others train on; by default
             all ranks are one. It returns none while this rank is not part of the job.
         withdraw: takes this node out of a job that trains on; all its ranks call it.
+        check_step: is called before a step is counted, and may make a ``request``; None if nothing
+            but SIGTERM and the program do.
+        going_on: is called on all ranks that stay, after a decision that the program is not told.
     """
 
     KINDS: ClassVar[tuple[str, ...]] = (*StepAgreement.KINDS, "stepped")
@@ -78,11 +82,13 @@ class Terminator:
         self.step = self._step_at_mark = 0
         self.latest: dict[int, int] = {}
         self.steps_heard: dict[int, int] = {}
-        self.explicit = self.has_loop = self._in_callbacks = self._others_train_on = False
+        self.explicit = self.has_loop = self.is_saving = self._others_train_on = False
         self.thread = threading.main_thread().ident or 0
         self.callbacks: list[Callable[[], None]] = []
         self.nodes: Callable[[], Nodes] = lambda: (range(size),)
         self.withdraw: Callable[[], None] = lambda: None
+        self.check_step: Callable[[], None] | None = None
+        self.going_on: Callable[[], None] = lambda: None
         self._rank, self._mailbox = rank, mailbox
         self.agreement = StepAgreement(rank, mailbox, lambda: self.nodes())
 
@@ -130,8 +136,8 @@ class Terminator:
 
     @property
     def follows_steps(self) -> bool:
-        """Whether a SIGTERM could only be acted on if the steps are counted."""
-        return bool(self.callbacks) and not self.explicit
+        """Whether a request could only be acted on if the steps are counted."""
+        return bool(self.callbacks or self.check_step) and not self.explicit
 
     @property
     def searching(self) -> bool:
@@ -139,10 +145,12 @@ class Terminator:
         return self._is_due() and not self.explicit
 
     def _is_due(self, since: int = 0) -> bool:
-        return self.agreement.due(since) is not None and not self._in_callbacks
+        return self.agreement.due(since) is not None and not self.is_saving
 
     def count(self, model: int | None = None) -> None:
         """Count a reduction of this model; after a request, wait until the last one is known."""
+        if self.check_step:
+            self.check_step()
         self.step += 1
         if model is not None:
             self.latest[model] = self.step
@@ -203,6 +211,7 @@ class Terminator:
             messages.show(f"{decision.reason}. All machines stop after the same step.")
         if decision.stop or decision.leave:
             self.exit()
+        self.going_on()
 
     def exit(self) -> NoReturn:
         """Raise SystemExit; if the others train on, they first agree to do so without this node."""
@@ -219,16 +228,18 @@ class Terminator:
         outcome = self.agreement.outcome or Outcome(self.step)
         self._others_train_on = self._rank in outcome.leaving
         leaves = outcome.exit or self._others_train_on
-        self.agreement.restart(lambda wish: leaves or (outcome.stop and not wish.leave))
+        self.agreement.restart(
+            lambda wish: leaves or (not wish.leave and (outcome.stop or not wish.stop))
+        )
         if outcome.leaving and any(self._rank == node[0] for node in self.nodes()):
             follows = "All machines save. Then that machine leaves the job."
             messages.show(f"{outcome.reason}. {follows}")
-        self._in_callbacks = True
+        self.is_saving = True
         try:
             for callback in [*self.callbacks] if outcome.save else ():
                 callback()
         finally:
-            self._in_callbacks = False
+            self.is_saving = False
         return Decision(outcome.reason, outcome.save, outcome.stop, leaves)
 
     # Nodes that join ---------------------------------------------------------------------------

@@ -117,6 +117,7 @@ class Session:
             or the sockets that replace it, and the communicator of these ranks.
         disconnect: closes those sockets, as the last part of ``shutdown``.
         has_horovod: False if ``torch.distributed`` replaces it.
+        accepts_loss: whether the user has chosen what follows the loss of a node.
         status: what ``run`` shows of the job; None outside ``run``, and before the first model.
         error_at_the_end: what ``shutdown`` raises after it has ended the job.
         services: the state that features keep for this job, by its class; see ``service``.
@@ -156,6 +157,7 @@ class Session:
     own_job: tuple[Any, Any] | None = None
     disconnect: Callable[[], None] = field(default=lambda: None)
     has_horovod: bool = True
+    accepts_loss: bool = False
     status: Status | None = None
     error_at_the_end: Exception | None = None
     services: dict[type, Any] = field(default_factory=dict)

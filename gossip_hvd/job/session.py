@@ -30,6 +30,7 @@ from gossip_hvd.observe.observation import Wanted
 from gossip_hvd.output_streams import say_fatal
 from gossip_hvd.settings import (
     LOSSES,
+    given,
     is_under_run,
     on_node_loss_setting,
     refuse_unknown,
@@ -129,7 +130,7 @@ def init(
             physical machines.
         sites: the hosts or ranks of each site; by default ``GOSSIP_HVD_SITES``, else ``"auto"``.
         on_node_loss: ``"abort"`` or ``"continue"``; by default ``GOSSIP_HVD_ON_NODE_LOSS``, else
-            ``"continue"`` for machines that meet by address, and otherwise ``"abort"``.
+            ``"abort"``, except that machines that meet by address wait for a lost one.
         packages: further packages that must have the same minor release on all ranks.
         facts: settings of these packages that must be equal too, by their names in errors.
         network: connects the ranks of a job without MPI, and returns what replaces MPI's module.
@@ -178,6 +179,7 @@ def init(
             f"{_session.arguments[changed[0]]!r}, now {arguments[changed[0]]!r}. "
             "Call shutdown() first, or init() only once."
         )
+    _session.accepts_loss |= given("ON_NODE_LOSS", on_node_loss) or not given("MEET")
     new = [n for n in ("horovod", framework, *packages) if n not in _session.compared]
     if new:
         _session.collectives.require_equal({**(facts or {}), **imported_versions(new)})

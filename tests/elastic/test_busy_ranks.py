@@ -73,7 +73,7 @@ def test_a_lost_rank_gives_that_error_wherever_it_wakes(place) -> None:
     member = job.members[2]
     operations = LastingOperations(SimulatedPost(2, job, defaultdict(deque)), member)
     lasting = Mock(membership=member, operations=operations, **{"states.receive": lambda: None})
-    commits = Joining(lasting, Mock(models=list), joined=Mock())
+    commits = Joining(lasting, Mock(models=list), Mock(), Mock(at_commit=lambda admit: admit()))
     job.stopped[2] = 500
     run(job, 800)
     if place == "operation":

@@ -66,7 +66,7 @@ def case_a_machine_is_behind_and_later_returns():
             time.sleep(0.01)
         say_merged(model, optimizer)
 
-    job = run_job(program, returning=[1])
+    job = run_job(program, returning=[1], ON_NODE_LOSS="continue")
     require(job, [0, -9, 0])
     assert job[0].said("weights") == job[2].said("weights")
 

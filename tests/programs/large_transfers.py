@@ -44,7 +44,9 @@ def train(machine, **options):
 
 
 def case_every_transfer_shows_bytes_and_time_left_and_leaves_the_base_out():
-    ends = run_job(lambda machine: train(machine, recipe="sparse"), returning=[1])
+    ends = run_job(
+        lambda machine: train(machine, recipe="sparse"), returning=[1], ON_NODE_LOSS="continue"
+    )
     texts = require(ends, [0, -9, 0])
     assert ends[0].said("weights") == ends[2].said("weights"), texts
     shown = {
@@ -60,7 +62,9 @@ def case_every_transfer_shows_bytes_and_time_left_and_leaves_the_base_out():
 
 
 def case_under_all_reduce_the_moments_arrive_exactly():
-    ends = run_job(lambda machine: train(machine, method="allreduce"), returning=[1])
+    ends = run_job(
+        lambda machine: train(machine, method="allreduce"), returning=[1], ON_NODE_LOSS="continue"
+    )
     texts = require(ends, [0, -9, 0])
     assert ends[0].said("moments") == ends[2].said("moments"), texts
 

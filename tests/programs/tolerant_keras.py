@@ -54,7 +54,7 @@ def killed_inside_means(seed):
             assert all(np.isclose(one, right).any() for one in found), (name, found, right)
         say("done", True)
 
-    ends = run_job(machine, len(names) + 1, limit=60)
+    ends = run_job(machine, len(names) + 1, limit=60, ON_NODE_LOSS="continue")
     require(ends, [-signal.SIGKILL if number in victims else 0 for number in range(len(ends))])
     assert any(end.said("done") for end in ends)
 

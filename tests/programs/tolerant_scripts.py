@@ -1,4 +1,4 @@
-"""Ordinary PyTorch scripts on machines that meet by address, with the default fault tolerance.
+"""Ordinary PyTorch scripts on machines that meet by address, and train on after a loss.
 
 python tolerant_scripts.py [case_NAME ...]
 """
@@ -8,10 +8,12 @@ import os
 import random
 import signal
 import time
+from functools import partial
 
+import forked_machines
 import torch
 import torch._dynamo  # Otherwise each machine would import it with its optimizer.
-from forked_machines import die, die_inside, main, require, run_job, say
+from forked_machines import die, die_inside, main, require, say
 from launch import SLOWER
 from repeats import SOAK, soak_only
 
@@ -24,6 +26,8 @@ from gossip_hvd.torch import ddp
 KILLED, TERMINATED = -signal.SIGKILL, 143
 SPARSE = {"recipe": "sparse", "compression_ratio": 20}
 ENDS_THE_JOB = "the loss of a node will end it"
+
+run_job = partial(forked_machines.run_job, ON_NODE_LOSS="continue")
 
 
 def network():

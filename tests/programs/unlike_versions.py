@@ -36,7 +36,7 @@ def case_a_patch_release_trains_and_another_release_joins_if_it_is_ignored():
         gossip.average_parameters()
         say("weights", model.weight.tolist())
 
-    job = run_job(program, returning=[1])
+    job = run_job(program, returning=[1], ON_NODE_LOSS="continue")
     require(job, [0, -9, 0])
     assert job[0].said("weights") == job[2].said("weights")
 

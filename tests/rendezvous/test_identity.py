@@ -120,7 +120,7 @@ def test_two_jobs_at_one_address_take_turns(tmp_path) -> None:
 def test_a_running_job_admits_a_replacement_but_no_task_of_a_complete_job(tmp_path) -> None:
     pytest.importorskip("torch")
     program = sys.executable, PROGRAMS / "meeting_job.py", '{"until_return": true}'
-    with Machines(tmp_path) as machines:
+    with Machines(tmp_path, ON_NODE_LOSS="continue") as machines:
         a = machines.start("a", *program, environ=srun(1))
         b = machines.start("b", *program, environ=srun(1), LISTEN=f"{free_port()}")
         a.wait_for("trains: 2 ranks")

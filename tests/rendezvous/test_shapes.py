@@ -122,7 +122,8 @@ def test_launch_needs_one_port_for_hosts_of_different_sizes(shape, hosts, tmp_pa
 def test_the_public_machine_returns_to_one_behind_nat(vanishes, tmp_path):
     """If its host vanishes, nothing confirms its end, so the other must be node 0 to go on."""
     program = sys.executable, JOB, json.dumps({"recipe": "sparse", "until_return": True})
-    with Internet("nat") as net, Machines(tmp_path, net, MEET=f"a:{PORT}") as machines:
+    settings = {"MEET": f"a:{PORT}", "ON_NODE_LOSS": "continue"}
+    with Internet("nat") as net, Machines(tmp_path, net, **settings) as machines:
         a, b = machines.start("a", *program, NODE=f"{vanishes:d}"), machines.start("b", *program)
         b.wait_for("trains: 2 ranks")
         link = ["ip", "link", "set", "to-a"]

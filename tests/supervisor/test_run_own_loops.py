@@ -48,7 +48,7 @@ def test_three_machines_train_a_loop_to_its_end(tmp_path):
 @needs_torch
 def test_status_a_rerun_of_the_first_machine_and_stop(tmp_path):
     words = "--status-interval", "1", "--", sys.executable, LOOP, "attaches"
-    with RunMachines(tmp_path, EMULATE_LINK="100mbit,30ms") as machines:
+    with RunMachines(tmp_path, ON_NODE_LOSS="continue", EMULATE_LINK="100mbit,30ms") as machines:
         a = machines.run("a", "--restart", "0", *words, LISTEN=machines.settings["MEET"])
         a.wait_for("waiting for 1 more")
         own_port = f"127.0.0.1:{free_port()}"  # Or b might take the port of a.

@@ -50,7 +50,7 @@ LOST = "Training continues on 1 machine"
 @contextmanager
 def two_machines(folder, *options_of_b):
     program = "--", sys.executable, "-c", LOOP
-    with RunMachines(folder, LOSS_PATIENCE=f"{3 * SLOWER}") as machines:
+    with RunMachines(folder, ON_NODE_LOSS="continue", LOSS_PATIENCE=f"{3 * SLOWER}") as machines:
         a = machines.run("a", *program, LISTEN=machines.settings["MEET"])
         yield a, machines.run("b", *options_of_b, *program, LISTEN=f"127.0.0.1:{free_port()}")
 

@@ -90,6 +90,7 @@ def attach(
     """
     init(node_size=node_size, sites=sites, on_node_loss=on_node_loss)
     current = session.current()
+    current.accepts_loss |= current_task().get("options", {}).get("on_node_loss") == "continue"
     arguments = {"method": method, "segments": segments, **options}
     _warn_of_unused_options(arguments)
     advise_for_run(bool(current_task()) and not _overruled("options", arguments))

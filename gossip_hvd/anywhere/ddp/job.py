@@ -28,7 +28,7 @@ def init(
         node_size: ranks of a node. By default ``GOSSIP_HVD_NODE_SIZE``, else those of a torchrun.
         sites: as for ``hvd.init``.
         on_node_loss: ``"abort"`` or ``"continue"``; by default ``GOSSIP_HVD_ON_NODE_LOSS``, else
-            ``"continue"`` for machines that meet by address.
+            machines that meet by address wait for a lost one.
     """
     advise_for_attach(True)
     if session.started("torch") and node_size is None and sites is None and on_node_loss is None:

@@ -22,6 +22,7 @@ import numpy as np
 
 from gossip_hvd.anywhere.elastic.job import STATES, LastingJob
 from gossip_hvd.anywhere.elastic.state_sender import StateSender
+from gossip_hvd.anywhere.rendezvous.lost_rows import LostRows
 from gossip_hvd.checkpoint.serializer import in_common
 from gossip_hvd.engine.progress import Steps, drive
 from gossip_hvd.engine.saving.checking import fingerprint
@@ -51,12 +52,18 @@ class Joining(Commits):
         lasting: this rank's connections and membership.
         state: the program's.
         joined: called first when nodes have joined.
+        lost_rows: says whether a commit waits for a lost machine.
     """
 
     def __init__(
-        self, lasting: LastingJob, state: ProgramState, joined: Callable[[], None]
+        self,
+        lasting: LastingJob,
+        state: ProgramState,
+        joined: Callable[[], None],
+        lost_rows: LostRows,
     ) -> None:
         self._lasting, self._state, self._joined = lasting, state, joined
+        self._lost_rows = lost_rows
         self._serializer = state.serializer()
         self._me = self._lasting.links.rank
         # For each new rank that has a state: its large tensors, and the commit of this state.
@@ -70,6 +77,9 @@ class Joining(Commits):
 
     def commit(self, horovods: Callable[[], None]) -> None:
         """Let waiting nodes join; all ranks must call it at the same points of the program."""
+        self._lost_rows.at_commit(self._admit)
+
+    def _admit(self) -> None:
         drive(self._commit())
         self._enter_view()
 

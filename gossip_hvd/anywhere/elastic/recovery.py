@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from gossip_hvd.advice import name_of
 from gossip_hvd.anywhere.elastic.commits import Joining
+from gossip_hvd.anywhere.rendezvous.lost_rows import lost_rows_of
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.saving.state import Saved
@@ -68,4 +69,5 @@ class LastingRecovery(Recovery):
         """Nodes join at the commits of the state."""
         if isinstance(known, Joining):
             return known
-        return Joining(self._session.job, state, self._session.observe_new_nodes)
+        current = self._session
+        return Joining(current.job, state, current.observe_new_nodes, lost_rows_of(current))

@@ -23,6 +23,7 @@ from gossip_hvd.anywhere.elastic.recovery import LastingRecovery
 from gossip_hvd.anywhere.elastic.roster import LastingRoster
 from gossip_hvd.anywhere.elastic.shuffle import LastingShuffle
 from gossip_hvd.anywhere.elastic.view import Nodes, View
+from gossip_hvd.anywhere.rendezvous.lost_rows import lost_rows_of
 from gossip_hvd.anywhere.sockets.links import SocketPost
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.engine.engine import Engine
@@ -38,6 +39,7 @@ from gossip_hvd.job.sites import described
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.support import why_no_node_loss
 from gossip_hvd.observe.observation import Observation, Wanted
+from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import AUTO
 
@@ -142,6 +144,9 @@ class LastingSession(Session):
 
         self.terminator.nodes, self.terminator.withdraw = nodes, withdraw
         self.terminator.agreement.require_job = membership.require_view
+        if setting("MEET"):
+            self.terminator.check_step = lost_rows_of(self).check_step
+            self.terminator.going_on = lost_rows_of(self).after_saving
         job.operations.terminator = self.terminator
         self.out_of_steps = OutOfSteps(job, self.watch, self.reductions)
         self.watch.add_listener(self.out_of_steps)

@@ -20,8 +20,8 @@ No call waits for other machines in an ordinary step.
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Collection, Mapping
+from functools import partial
 from typing import Any
 
 from gossip_hvd import messages
@@ -31,22 +31,18 @@ from gossip_hvd.adapter.model import START_CHECK
 from gossip_hvd.adapter.registry import collect_dropped_models, everywhere, run_all_pending, running
 from gossip_hvd.adapter.replaced_weights import recover_own_weights
 from gossip_hvd.anywhere.loop.trainer_settings import describe_differences, require_same_update
+from gossip_hvd.anywhere.rendezvous.lost_rows import lost_rows_of
 from gossip_hvd.anywhere.rendezvous.run_folder import LEFT, mark_run
 from gossip_hvd.checkpoint.serializer import StateSerializer
 from gossip_hvd.errors import ConfigError, PeerLostError
 from gossip_hvd.job import session, stopping
 from gossip_hvd.job.agreement import Gatherer, gather_if_different, gather_values
-from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.job.recovery import Commits, ProgramState
-from gossip_hvd.settings import given, setting
 
 EVALUATE, SAVE, STOP = "evaluate", "save", "stop"
 """The wishes that all trainers have. An adapter may use further ones."""
 
 WAIT = "wait for a lost machine"
-
-PAUSE = 0.1
-"""Seconds between two looks for it."""
 
 Wishes = frozenset[str]
 
@@ -58,8 +54,8 @@ class TrainingLoop:
         state: what a machine gets if it is behind or returns.
         saves: whether the caller saves and stops when ``after_step`` says so. Then SIGTERM and
             ``request_stop`` become such decisions.
-        needs_all: whether nobody else would train on a lost machine's rows. The others then save,
-            and wait for it.
+        same_batch: whether the others take over a lost machine's rows. Otherwise they save and wait
+            for it; see ``rendezvous/lost_rows.py``.
 
     Attributes:
         step: the number of finished steps, as of ``begin`` or ``before_step``.
@@ -68,7 +64,7 @@ class TrainingLoop:
         was_uneven: whether some machine was behind at the start of the job.
     """
 
-    def __init__(self, state: LoopState, *, saves: bool = False, needs_all: bool = False) -> None:
+    def __init__(self, state: LoopState, *, saves: bool = False, same_batch: bool = False) -> None:
         self.step = 0
         self.has_joined = self.has_received = self.was_uneven = False
         self._state, self._saves, self._session = state, saves, session.current()
@@ -77,7 +73,8 @@ class TrainingLoop:
         self._settings = state.settings() if self._session.own_job else {}
         self._wishes: set[str] = set()
         self._leaves = self._must_wait = False
-        self._needs_all = sample_weight_of(self._session).needs_all_machines = needs_all
+        self._lost_rows = lost_rows_of(self._session)
+        self._same_batch = same_batch
         program = ProgramState(
             self._serializer,
             lambda: [adapter.model for adapter in running()],
@@ -107,6 +104,7 @@ class TrainingLoop:
         current = self._session
         self.step, self._plan = int(step), {name: f"{value}" for name, value in plan.items()}
         self.has_joined = current.roster.is_joining
+        self._lost_rows.has_trainer = self._saves
         run_all_pending()
         collect_dropped_models()
         self._commits.sync(self._begin_together)
@@ -192,9 +190,12 @@ class TrainingLoop:
         """
         if step != self.step:
             self.step = step
-            if self._must_wait and self._wait_for_lost_machine():
-                return
-            self._commits.commit(lambda: None)
+            admit = partial(self._commits.commit, lambda: None)
+            must_wait, self._must_wait = self._must_wait, False
+            if must_wait and self._agree_on_loss():
+                self._lost_rows.wait(f"the job has stopped after step {step}, and", admit)
+            else:
+                admit()
 
     def before_closed_step(self) -> None:
         """Call it in place of ``before_step`` where no machine can join.
@@ -210,9 +211,8 @@ class TrainingLoop:
             )
 
     @property
-    def _lacks_machine(self) -> bool:
-        roster = self._session.roster
-        return sum(map(len, roster.live_nodes)) < roster.data_shard[1]
+    def _needs_all(self) -> bool:
+        return not (self._same_batch or self._session.accepts_loss)
 
     def _agree_on_loss(self) -> bool:
         """Return whether a machine is missing; one that is leaving takes no part in the gather."""
@@ -222,40 +222,6 @@ class TrainingLoop:
         """Return whether a result of ``gather`` lacks a rank whose rows nobody else has."""
         return self._needs_all and len(gathered) < self._session.roster.data_shard[1]
 
-    def _wait_for_lost_machine(self) -> bool:
-        """Pass places for joins and stops, as steps would, until a machine has joined.
-
-        Returns:
-            False if it had returned before.
-
-        Raises:
-            PeerLostError: if none comes in time.
-            SystemExit: after SIGTERM or a stop; the checkpoint is saved already.
-        """
-        self._must_wait, roster = False, self._session.roster
-        if not self._agree_on_loss():
-            return False
-        messages.show(
-            f"the job has saved step {self.step}, and waits until the lost machine is started "
-            "again, since no other one has its rows. To train on without them, set "
-            "GOSSIP_HVD_ON_NODE_LOSS=continue; with --same-batch the others take them over.",
-            where="machine",
-        )
-        joins, deadline = roster.joins, time.monotonic() + setting("MEET_TIMEOUT")
-        while time.monotonic() < deadline:
-            time.sleep(PAUSE)
-            if (decision := stopping.after_step()) and (decision.stop or decision.leave):
-                stopping.leave()
-            self._commits.commit(lambda: None)
-            if roster.joins != joins:
-                return True
-        mark_run(LEFT)
-        raise PeerLostError(
-            f"the lost machine has not returned, so the training ends unfinished at step "
-            f"{self.step}. To resume it, start all machines again. To wait longer, raise "
-            "GOSSIP_HVD_MEET_TIMEOUT."
-        )
-
     def _nodes_changed(self, joined: bool) -> None:
         if joined:  # All ranks are at the same point, and open wishes are asked for again.
             self._agreement.restart()
@@ -263,7 +229,7 @@ class TrainingLoop:
     def after_step(self, wishes: Collection[str] = ()) -> Wishes:
         """Call ``decide`` at the end of an optimizer step, where SIGTERM and a stop take effect."""
         decision = stopping.after_step() if self._saves else None
-        if self._needs_all and self._lacks_machine and not self._must_wait:
+        if self._needs_all and self._lost_rows.lacks_machine and not self._must_wait:
             self.wish([SAVE, WAIT])
         if decision is None:
             return self.decide(wishes)
@@ -316,14 +282,9 @@ class TrainingLoop:
         if sys.exc_info()[0] is None:
             mark_run(LEFT)
         if self._saves:
+            self._lost_rows.has_trainer = False
             stopping.end_of_training()
             stopping.release_sigterm()
-
-
-def needs_all_machines(options: Mapping[str, Any], *, same_batch: bool) -> bool:
-    """Return ``needs_all`` for a trainer with these options of ``attach``."""
-    has_chosen = given("ON_NODE_LOSS", options.get("on_node_loss"))
-    return given("MEET") and not (same_batch or has_chosen)
 
 
 def _require_same_plan(

@@ -2,5 +2,6 @@
 
 ``arrival`` is the way of a node into a job: ``port`` opens its port, ``meeting`` finds the others,
 and ``connectivity`` checks that all pairs can connect. ``launching`` starts processes here and on
-other hosts. What happens when a node is lost or joins is in ``elastic``.
+other hosts. ``lost_rows`` lets a job wait for a lost machine; how it survives the loss, and how a
+node joins, is in ``elastic``.
 """

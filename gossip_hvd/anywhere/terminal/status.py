@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from gossip_hvd import messages
+from gossip_hvd.anywhere.rendezvous.lost_rows import lost_rows_of
 from gossip_hvd.anywhere.rendezvous.run_folder import (
     INTERRUPTED,
     STATUS,
@@ -230,7 +231,7 @@ class JobStatus:
             f"{counted(len(self._members), 'machine')} from step {self._present_step()}."
         )
         if before - self._members:
-            if sample_weight_of(self._session).needs_all_machines:
+            if lost_rows_of(self._session).needs_all:
                 line = f"{' and '.join(changes)}."
             elif sample_weight_of(self._session).same_batch:
                 line += " The others take over its rows."

@@ -160,7 +160,6 @@ class SampleWeight:
         before_step: what ``gossip.steps`` calls, once machines have joined.
         wants_same_batch: whether the user has asked for that.
         offers_same_batch: whether the program is a trainer, for which that needs only an option.
-        needs_all_machines: whether the job waits for a lost machine, which alone has its rows.
         follows_speeds: whether a loader measures every step, to divide batches by speed.
         timers: those that measure this step for a report. A measured backward pass waits for
             the GPU when it ends, or the GPU's work would count as a wait for other ranks.
@@ -177,7 +176,6 @@ class SampleWeight:
         self.batch_norms: Any = None
         self.before_step: Sequence[Callable[[], object]] = ()
         self.same_batch = self.wants_same_batch = self.offers_same_batch = False
-        self.needs_all_machines = False
         self.is_uneven = self.accumulation_differs = self.in_graph = False
         self.follows_speeds, self.timers = False, weakref.WeakSet[object]()
         self.hooked: weakref.WeakSet[Hooked] = weakref.WeakSet()

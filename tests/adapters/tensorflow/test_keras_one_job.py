@@ -22,7 +22,7 @@ def assert_positions(*machines):
 
 def test_sigterm_lets_a_machine_save_and_leave_and_a_stop_is_resumed(tmp_path):
     leaves = {"killed at": 2, "signal": "SIGTERM"}
-    with Job("keras", tmp_path) as job:
+    with Job("keras", tmp_path, ON_NODE_LOSS="continue") as job:
         a, b = job.run_both(ENDLESS, a=leaves, b={"requests a stop at": 17})
         assert a.ends(well=False).process.returncode == 143
         assert len(list((tmp_path / "a" / "saved").iterdir())) == 1
@@ -39,7 +39,7 @@ def test_sigterm_lets_a_machine_save_and_leave_and_a_stop_is_resumed(tmp_path):
 
 def test_a_join_does_not_restart_the_epochs_of_an_elastic_fit(tmp_path):
     elastic = ENDLESS | {"elastic": True, "gossip": {"recipe": "accurate"}}
-    with Job("keras", tmp_path) as job:
+    with Job("keras", tmp_path, ON_NODE_LOSS="continue") as job:
         a, b = job.run_both(elastic, a={"killed at": 14})
         a.ends(well=False)
         b.wait_for('"step": 17')
@@ -48,6 +48,18 @@ def test_a_join_does_not_restart_the_epochs_of_an_elastic_fit(tmp_path):
     assert steps_of(b) == list(range(steps_of(again)[-1] + 1))
     assert_positions(again, b)
     assert "nobody saves" not in b.text, "the script asks for the main process"
+
+
+@pytest.mark.parametrize("elastic", [False, True])
+def test_fit_waits_for_a_lost_machine_unless_it_is_told_to_go_on(elastic, tmp_path):
+    options = ENDLESS | {"elastic": elastic}
+    with Job("keras", tmp_path) as job:
+        a, b = job.run_both(options, a={"killed at": 5})
+        a.ends(well=False)
+        b.wait_for("waits until the lost machine is started again")
+        again = job.run("a", options | {"stops after": 3})
+        assert_one_model(again, b)
+    assert steps_of(again)[0] <= 10
 
 
 def test_starts_and_decisions_are_the_jobs_and_the_end_is_checked(tmp_path):

@@ -24,7 +24,7 @@ def job(**options):
 @pytest.mark.extended
 def test_the_first_machine_is_lost_and_returns_and_all_resume_without_a_shared_disk(tmp_path):
     program = job(recipe="sparse", compression_ratio=20, until_return=True)
-    with Machines(tmp_path) as machines:
+    with Machines(tmp_path, ON_NODE_LOSS="continue") as machines:
         a = machines.start("a", *warm_python(), *program)
         a.wait_for("waiting for 1 more of 2 machines")
         other = job(recipe="sparse", compression_ratio=20, until_return=True, seed=1)

@@ -18,7 +18,7 @@ COMMAND = sys.executable, PROGRAMS / "returning_horovod.py"
 @pytest.mark.parametrize("lost", ["b", *soak_only("a")])
 def test_a_machine_returns_with_its_numbers_and_the_end_is_checked(lost, tmp_path):
     roles = {name: "dies" if name == lost else "stays" for name in "ab"}
-    with Machines(tmp_path) as machines:
+    with Machines(tmp_path, ON_NODE_LOSS="continue") as machines:
         both = {"a": machines.start("a", *COMMAND, roles["a"], 2)}
         both["a"].wait_for("waiting for 1 more")
         both["b"] = machines.start("b", *COMMAND, roles["b"], 5)

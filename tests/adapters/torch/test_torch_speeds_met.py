@@ -21,7 +21,7 @@ def steps_of(machine) -> dict[int, tuple[list[int], float]]:
 @pytest.mark.parametrize("front", ["sampler", "loader"])
 def test_a_slow_machine_that_returns_takes_up_its_share_of_the_epoch(tmp_path, front) -> None:
     declared = {"SPEED": "1/3"} if front == "sampler" else {}
-    with Machines(tmp_path) as machines:
+    with Machines(tmp_path, ON_NODE_LOSS="continue") as machines:
         fast = machines.start("fast", *warm_python(), PROGRAM, front)
         fast.wait_for("wait")  # The first to arrive has rank 0.
         slow = machines.start("slow", *warm_python(), PROGRAM, front, **declared)

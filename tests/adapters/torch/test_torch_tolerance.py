@@ -1,4 +1,4 @@
-"""Ordinary scripts under the default fault tolerance of machines that meet by address."""
+"""Ordinary scripts on machines that meet by address, of which some are lost."""
 
 from __future__ import annotations
 
@@ -23,6 +23,13 @@ GROUPS = {
 
 def cases_of(group):
     return [case for case in CASES if any(word in case for word in GROUPS[group])]
+
+
+@pytest.mark.extended
+def test_survivors_do_not_train_on_without_a_lost_machines_rows():
+    program = PROGRAMS / "lost_rows_cases.py"
+    outcome = launch(program, 1, launcher="python", cold=True, limit=300)
+    assert outcome.out.count("passed: ") == program.read_text().count("def case_"), outcome.text
 
 
 @pytest.mark.release

@@ -341,7 +341,7 @@ print("ends:", epoch, int(optimizer.state[model.weight]["step"]), model.weight.t
 
 @pytest.mark.release
 def test_a_machine_returns_at_a_checkpoint_of_a_loop_without_steps(tmp_path):
-    with Machines(tmp_path) as machines:
+    with Machines(tmp_path, ON_NODE_LOSS="continue") as machines:
         a, b = [start(machines, name, BY_CHECKPOINTS) for name in "ab"]
         a.ends(well=False)
         b.wait_for("epoch 4")
@@ -357,7 +357,7 @@ def test_a_machine_returns_at_a_checkpoint_of_a_loop_without_steps(tmp_path):
 def test_a_machine_that_would_miss_a_collective_after_the_checkpoint_is_refused(tmp_path):
     saves = '    gossip.save_checkpoint("saved", extra=epoch)\n'
     program = BY_CHECKPOINTS.replace(saves, saves + "    ddp.barrier()\n")
-    with Machines(tmp_path) as machines:
+    with Machines(tmp_path, ON_NODE_LOSS="continue") as machines:
         a, b = [start(machines, name, program) for name in "ab"]
         a.ends(well=False)
         b.wait_for("epoch 4")

@@ -30,7 +30,6 @@ from gossip_hvd.anywhere.loop.training_loop import (
     SAVE,
     STOP,
     TrainingLoop,
-    needs_all_machines,
 )
 from gossip_hvd.anywhere.trainers.accelerate.attaching import follow_accumulation, plain
 from gossip_hvd.anywhere.trainers.accelerate.ranks import follow_job_size
@@ -165,9 +164,8 @@ class TrainerRun:
             ).how_to_divide = (
                 "Let the machines meet by GOSSIP_HVD_MEET, so that the trainer's batches can differ"
             )
-        needs_all = needs_all_machines(options, same_batch=options["same_batch"])
         state = TrainerLoopState(trainer, self._resumed_from)
-        self._loop = TrainingLoop(state, saves=True, needs_all=needs_all)
+        self._loop = TrainingLoop(state, saves=True, same_batch=options["same_batch"])
         self._has_begun = True
         plan = {"the number of optimizer steps": trainer.state.max_steps}
         step = self._loop.begin(trainer.state.global_step, plan)

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.anywhere import ddp
 from gossip_hvd.anywhere.data.same_batch_option import require_own_launch, wants_same_batch
-from gossip_hvd.anywhere.loop.training_loop import TrainingLoop, needs_all_machines
+from gossip_hvd.anywhere.loop.training_loop import TrainingLoop
 from gossip_hvd.anywhere.trainers.last_resort import with_last_resort
 from gossip_hvd.anywhere.trainers.lightning import checkpoints, loggers
 from gossip_hvd.anywhere.trainers.lightning.data import TrainingData
@@ -151,8 +151,7 @@ class Fit:
         if trainer.strategy.restore_checkpoint_after_setup:
             self._attach_optimizers()
         same_batch = isinstance(self._data, SameBatchData)
-        needs_all = needs_all_machines(self._options, same_batch=same_batch)
-        loop = TrainingLoop(self._resuming.state(), saves=True, needs_all=needs_all)
+        loop = TrainingLoop(self._resuming.state(), saves=True, same_batch=same_batch)
         self._resuming.begin(loop, self._plan)
         self._decisions = Decisions(
             trainer,

@@ -1,0 +1,160 @@
+"""Keeps the survivors from training on without the rows of a lost machine.
+
+They train on only if they take those rows over, or if the user has asked for it. Otherwise all save
+after the same iteration, as on SIGTERM, and wait where the loop lets machines join. If it has no
+such place, or the machine does not come, the job ends with an error.
+
+A trainer saves by itself, so its ``TrainingLoop`` decides when, and only waits here.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import NoReturn
+
+from gossip_hvd import messages
+from gossip_hvd.anywhere.rendezvous.run_folder import LEFT, mark_run
+from gossip_hvd.checkpoint.joining import CheckpointJoins
+from gossip_hvd.errors import PeerLostError
+from gossip_hvd.failures.step_agreement import Wish
+from gossip_hvd.job import stopping
+from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.job.batches.sample_weight import sample_weight_of
+from gossip_hvd.job.context import Session
+from gossip_hvd.settings import setting
+
+PAUSE = 0.1
+"""Seconds between two looks for the machine."""
+
+NEAR = 32
+"""The most reductions that a loop may make on its way to the place where machines join."""
+
+REMEDY = "To train on without them, set GOSSIP_HVD_ON_NODE_LOSS=continue"
+
+
+class LostRows:
+    """One rank's part.
+
+    Args:
+        current: the running session.
+
+    Attributes:
+        has_trainer: whether a trainer's loop runs, which decides by itself when to save and wait.
+    """
+
+    def __init__(self, current: Session) -> None:
+        self._session = current
+        self.has_trainer = False
+        self._joins = 0  # as of the last step
+        self._saved_at: int | None = None  # ``Terminator.step``, if the job is to wait
+        self._is_waiting = False
+
+    @property
+    def needs_all(self) -> bool:
+        """Whether a loss must stop the training."""
+        weight = sample_weight_of(self._session)
+        return not (self._session.accepts_loss or weight.same_batch or weight.wants_same_batch)
+
+    @property
+    def lacks_machine(self) -> bool:
+        """Whether this rank knows of a loss; others may notice it in another step."""
+        roster = self._session.roster
+        return sum(map(len, roster.live_nodes)) < roster.data_shard[1]
+
+    # A script's own loop -----------------------------------------------------------------------
+
+    def check_step(self) -> None:
+        """After a reduction: ask all ranks to save, if rows are missing."""
+        self._joins = self._session.roster.joins
+        if self._is_left_alone or not (self.needs_all and self.lacks_machine):
+            return
+        terminator = self._session.terminator
+        if self._saved_at is None or terminator.step > self._saved_at + NEAR:
+            terminator.request(Wish("a machine is lost", save=True))
+
+    def after_saving(self) -> None:
+        """All ranks that go on have saved after the same iteration.
+
+        Raises:
+            PeerLostError: if rows are missing, and no machine can join this loop soon.
+        """
+        current, admit = self._session, None
+        if joins := current.services.get(CheckpointJoins):
+            admit, joins.admit_again = joins.admit_again, None
+        has_grown = self._joins != current.roster.joins  # That machine is not at this place.
+        if self._is_left_alone or has_grown or not self._agree_on_loss():
+            return
+        if admit:
+            self.wait("the job", admit)
+        elif self._saved_at is None and not current.roster.joins_at_checkpoints:
+            self._saved_at = current.terminator.step
+        else:
+            self._end("a machine is lost, and this loop has no place near where it could join")
+
+    def at_commit(self, admit: Callable[[], None]) -> None:
+        """Let machines join by ``admit``, and wait for one if the job has saved for that."""
+        if self._saved_at is not None and not self._session.terminator.is_saving:
+            self._saved_at = None
+            if self._agree_on_loss():
+                self.wait("the job", admit)
+                return
+        admit()
+
+    @property
+    def _is_left_alone(self) -> bool:
+        return self.has_trainer or self._is_waiting or self._session.roster.is_joining
+
+    def _agree_on_loss(self) -> bool:
+        """Return whether rows are missing; a machine that leaves takes no part in the gather."""
+        current = self._session
+        # A machine that joins later does not miss this operation; see ``checkpoint/joining.py``.
+        listener, current.operations.on_submit = current.operations.on_submit, None
+        with current.patient():  # Another machine may save for longer.
+            every = gather_values(current.world, self.needs_all, "the loss of a machine")
+        current.operations.on_submit = listener
+        return any(every) and len(every) < current.roster.data_shard[1]
+
+    # Waiting -----------------------------------------------------------------------------------
+
+    def wait(self, subject: str, admit: Callable[[], None]) -> None:
+        """Pass places for joins and stops, as steps would, until a machine has joined.
+
+        Args:
+            subject: begins the sentence that says so.
+            admit: lets the machines join that are ready.
+
+        Raises:
+            PeerLostError: if none comes in time.
+            SystemExit: after SIGTERM or a stop.
+        """
+        roster, terminator = self._session.roster, self._session.terminator
+        messages.show(
+            f"{subject} waits until the lost machine is started again, since no other one has its "
+            f"rows. {REMEDY}; with --same-batch the others take them over.",
+            where="machine",
+        )
+        joins, deadline = roster.joins, time.monotonic() + setting("MEET_TIMEOUT")
+        was_explicit, self._is_waiting = terminator.explicit, True
+        try:
+            while roster.joins == joins:
+                if time.monotonic() > deadline:
+                    self._end("the lost machine has not returned within GOSSIP_HVD_MEET_TIMEOUT")
+                time.sleep(PAUSE)
+                if (decision := stopping.after_step()) and (decision.stop or decision.leave):
+                    stopping.leave()
+                admit()
+        finally:
+            terminator.explicit, self._is_waiting = was_explicit, False
+
+    def _end(self, cause: str) -> NoReturn:
+        mark_run(LEFT)
+        raise PeerLostError(
+            f"{cause}. No other one has its rows, so the training ends unfinished. To resume from "
+            f"the last checkpoint, start all machines again. {REMEDY}."
+        )
+
+
+def lost_rows_of(current: Session) -> LostRows:
+    """Return the session's object."""
+    return current.service(LostRows, lambda: LostRows(current))

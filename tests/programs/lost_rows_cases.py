@@ -1,0 +1,103 @@
+"""Loops of a script's own on machines that meet by address, of which one is lost.
+
+python lost_rows_cases.py [case_NAME ...]
+"""
+
+import os
+import signal
+from functools import partial
+
+import torch
+import torch._dynamo  # Otherwise each machine would import it with its optimizer.
+from forked_machines import die, main, require, run_job, say
+
+from gossip_hvd.anywhere.rendezvous.lost_rows import NEAR
+from gossip_hvd.torch import ddp
+
+KILLED, TERMINATED = -signal.SIGKILL, 143
+STEPS, LOST_IN, LATE = 60, 5, 6
+"""A loss takes effect at most ``LATE`` steps after it."""
+
+
+def train(machine, loop, lost=1, end=die, **options):
+    """Train, and save as scripts do: on SIGTERM, and at the end on what was rank 0 at first."""
+    model = torch.nn.Linear(4, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+    gossip, is_first = ddp.attach(model, optimizer, **options), ddp.rank() == 0
+    ddp.on_terminate(
+        lambda: say("saved", [step, gossip.save_checkpoint("saved", extra=step + 1).name])
+    )
+    torch.manual_seed(machine)
+    for step in loop(gossip):
+        if (machine, step) == (lost, LOST_IN):
+            end()
+        optimizer.zero_grad()
+        model(torch.randn(8, 4)).square().mean().backward()
+        optimizer.step()
+        say("step", step)
+    say("end", [is_first, model.weight.tolist()])
+
+
+def plain(_):
+    return range(STEPS)
+
+
+def joinable(gossip):
+    return gossip.steps(STEPS)
+
+
+def resuming(gossip):
+    found = gossip.restore("saved")
+    return range(found.extra if found else 0, STEPS)
+
+
+def case_survivors_of_a_plain_loop_save_together_and_end_with_an_error():
+    ends = run_job(lambda machine: train(machine, plain, lost=0), 3)
+    require(ends, [KILLED, 1, 1])
+    ((step, _),) = ends[1].said("saved")
+    assert LOST_IN <= step < LOST_IN + LATE
+    for end in ends[1:]:
+        assert (end.said("saved"), end.said("step")[-1]) == (ends[1].said("saved"), step)
+        assert "the training ends unfinished" in end.text
+
+
+def case_survivors_wait_for_rank_0_which_then_saves_the_result():
+    for loop in (joinable, resuming):
+        ends = run_job(partial(train, loop=loop, lost=0), 3, returning=[0])
+        assert "waits until the lost machine" in require(ends, [KILLED, 0, 0, 0])
+        *survivors, again = ends[1:]
+        assert again.said("step")[0] <= LOST_IN + LATE
+        ((is_first, weights),) = again.said("end")
+        assert is_first
+        assert all(end.said("end") == [[False, weights]] for end in survivors)
+
+
+def case_a_wait_in_vain_ends_with_an_error():
+    def machine(number):
+        ddp.init()
+        os.environ["GOSSIP_HVD_MEET_TIMEOUT"] = "1"
+        train(number, joinable, end=lambda: os.kill(os.getpid(), signal.SIGTERM))
+
+    stays, leaves = ends = run_job(machine)
+    assert "has not returned" in require(ends, [1, TERMINATED])
+    assert stays.said("step") == leaves.said("step")
+    assert stays.said("saved") == leaves.said("saved") != []
+
+
+def case_a_loop_does_not_go_far_to_let_a_machine_join():
+    def by_epochs(gossip):
+        gossip.steps(1)
+        return range(STEPS)
+
+    ends = run_job(lambda machine: train(machine, by_epochs))
+    assert "no place near" in require(ends, [1, KILLED])
+    assert ends[0].said("step")[-1] <= LOST_IN + NEAR + 2 * LATE
+
+
+def case_survivors_train_on_if_asked_to():
+    ends = run_job(lambda machine: train(machine, plain, on_node_loss="continue"))
+    require(ends, [0, KILLED])
+    assert (ends[0].said("step"), ends[0].said("saved")) == ([*range(STEPS)], [])
+
+
+main(globals())
