@@ -407,7 +407,8 @@ def _load(state: Any, targets_of: Callable[[Collection[str]], Targets]) -> None:
     has_extra = isinstance(state, dict) and "extra" in state
     if not has_extra or not all(isinstance(state.get(part), dict) for part in PARTS):
         raise CheckpointError("save_checkpoint has not written this file.")
-    for what, targets in zip(("model", "optimizer"), targets_of(state["gossip"]), strict=True):
+    models, optimizers = targets_of(state["gossip"])
+    for what, targets in (("model", models), ("optimizer", optimizers)):
         if not set(targets) <= set(state[what]):
             raise CheckpointError(
                 f"it contains {what}s {sorted(state[what])}, but {sorted(targets)} were asked for."
