@@ -10,10 +10,11 @@ import base64
 import io
 import itertools
 import math
+import os
 import random
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from time import monotonic
 from types import FunctionType, ModuleType
@@ -38,8 +39,8 @@ SECONDS, ENOUGH_ROWS, SECONDS_IF_SLOW = 3.0, 64, 10.0
 MOST_HASHED, ROWS_OF_STREAM = 2**17, 8
 """The most rows by which a data set is recognized in a later start, and those of a stream."""
 
-MOST_LABELS = 2**26
-"""A longer array of integers, such as the tokens of a corpus, is recognized by those rows alone."""
+MOST_BYTES, MOST_OBJECTS = 2**29, 2**20
+"""A larger array, or a longer list of other things than numbers, is known by those rows alone."""
 
 HASH = "the hash of"
 """The names of these hashes begin so."""
@@ -140,32 +141,54 @@ def hash_data(readings: Sequence[Reading], seconds: float = math.inf) -> dict[st
                 found[f"{HASH} the first rows of {name}"] = f"{first:08x}"
             continue
         try:
-            labels = _hash_labels(reading.dataset)
+            held = _hash_held_rows(reading.dataset)
             hashes = reading.apply(partial(_hash_rows, min(seconds, SECONDS) / len(readings)))
         except Exception as error:
             messages.debug(f"{name} cannot be recognized in a later start: {error!r}")
             continue
-        found[f"{HASH} the labels of {name}"] = f"{labels:08x}"
+        found[f"{HASH} all held rows of {name}"] = f"{held:08x}"
         found[f"the length of {name}"] = len(reading.dataset)
         found |= {f"{HASH} {rows} rows of {name}": f"{one:08x}" for rows, one in hashes}
     return found
 
 
-def _hash_labels(dataset: Any) -> int:
-    """Return a hash of the whole arrays of integers that a data set holds, in any order.
+def _hash_held_rows(dataset: Any) -> int:
+    """Return a hash of the whole arrays, lists and tables of a data set's rows, in any order.
 
-    A correction of a few labels would escape a sample of the rows.
+    A correction of a few rows would escape a sample of them.
     """
-    arrays: list[Any] = []
-    for part in _parts_of(dataset, in_functions=False):
-        if f"{type(part).__module__}.{type(part).__name__}" == "pyarrow.lib.Table":
-            arrays += [column for column in part.columns if f"{column.type}".startswith("int")]
-        elif isinstance(part, np.ndarray) or (isinstance(part, torch.Tensor) and part.is_cpu):
-            arrays += [part] if "int" in f"{part.dtype}" and part.ndim == 1 else []
-        elif isinstance(part, list) and all(type(one) is int for one in part):
-            arrays.append(part)
-    labels = (np.asarray(one) for one in arrays if len(dataset) <= len(one) <= MOST_LABELS)
-    return _hash(sorted({_hash_array(one, 0) for one in labels}))
+    hashes = set()
+    for part in _parts_of(dataset, only_rows=True):
+        is_table = f"{type(part).__module__}.{type(part).__name__}" == "pyarrow.lib.Table"
+        for rows in part.columns if is_table else [part]:
+            is_array = isinstance(rows, np.ndarray | torch.Tensor) and rows.ndim > 0
+            if (is_table or is_array or isinstance(rows, list)) and len(rows) >= len(dataset):
+                with suppress(TypeError, ValueError, RuntimeError):  # They are not plain values.
+                    hashes.add(_hash_whole(rows))
+    return _hash(sorted(hashes))
+
+
+def _hash_whole(rows: Any, hashed: int = 0) -> int:
+    """Continue a CRC with all numbers and texts in these rows; a file may be in another folder."""
+    if getattr(rows, "nbytes", 0) > MOST_BYTES:
+        return hashed
+    if isinstance(rows, torch.Tensor):
+        rows = (rows.float() if rows.is_floating_point() else rows).numpy(force=True)
+    elif hasattr(rows, "combine_chunks"):  # a column of a table
+        rows = rows.to_numpy()
+    elif isinstance(rows, Mapping):
+        rows = [rows[key] for key in sorted(rows, key=str)]
+    elif isinstance(rows, list | tuple) and {*map(type, rows)} <= {int, float}:
+        rows = np.asarray(rows)
+    if isinstance(rows, np.ndarray) and rows.dtype.kind in "biuf":
+        return zlib.crc32((_rounded(rows) if rows.dtype.kind == "f" else rows).tobytes(), hashed)
+    if isinstance(rows, list | tuple | np.ndarray):
+        for row in rows if len(rows) <= MOST_OBJECTS else ():
+            hashed = _hash_whole(row, hashed)
+        return hashed
+    if isinstance(rows, str):
+        return _hash(os.path.basename(rows) if os.path.isabs(rows) else f"{rows}", hashed)
+    return _hash(rows, hashed) if isinstance(rows, int | float) else hashed
 
 
 def _hash_rows(seconds: float, dataset: Any) -> list[tuple[int, int]]:
@@ -324,18 +347,19 @@ def _restoring_generators(dataset: Any) -> Iterator[Callable[[], None]]:
         yield seed_generators
 
 
-def _parts_of(dataset: Any, *, in_functions: bool = True) -> Iterator[Any]:
+def _parts_of(dataset: Any, *, only_rows: bool = False) -> Iterator[Any]:
     """Yield a data set and the objects that it holds, such as transforms, the nearest first."""
     found = [dataset]
     seen = {id(dataset)}
     for part in itertools.islice(found, SEARCHED_OBJECTS):
         yield part
-        if isinstance(part, type | ModuleType):
+        is_trained = isinstance(part, torch.nn.Module | torch.optim.Optimizer)
+        if isinstance(part, type | ModuleType) or (only_rows and is_trained):
             continue
         held: Any = getattr(part, "__dict__", {}).values()
         if isinstance(part, list | tuple | dict) and len(part) <= SEARCHED_ENTRIES:
             held = part.values() if isinstance(part, dict) else part
-        elif isinstance(part, FunctionType) and in_functions:  # Its closure and its globals
+        elif isinstance(part, FunctionType) and not only_rows:  # Its closure and its globals
             names = (name for name in part.__code__.co_names if name in part.__globals__)
             held = [part.__globals__[name] for name in names]
             held += [cell.cell_contents for cell in part.__closure__ or ()]
@@ -384,6 +408,9 @@ def _hash_array(array: NDArray[Any], hashed: int) -> int:
         hashed = zlib.crc32(np.packbits(is_other).tobytes(), hashed)
         flat = np.append(flat[is_other], flat[-1])
         flat = flat[:: len(flat) // FLOATS_OF_ARRAY | 1]  # An odd stride meets all columns.
-    bits = flat.astype("<f4").view("<u4")
-    rounded = (bits + np.uint32(2 ** (DROPPED_BITS - 1))) >> np.uint32(DROPPED_BITS)
-    return zlib.crc32(rounded.tobytes(), hashed)
+    return zlib.crc32(_rounded(flat).tobytes(), hashed)
+
+
+def _rounded(floats: NDArray[Any]) -> NDArray[Any]:
+    bits = floats.astype("<f4").view("<u4")
+    return (bits + np.uint32(2 ** (DROPPED_BITS - 1))) >> np.uint32(DROPPED_BITS)

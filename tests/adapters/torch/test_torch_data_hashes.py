@@ -48,6 +48,33 @@ def test_one_corrected_label_is_found_without_time_to_read_it(make, monkeypatch)
     assert first == again != hash_data([Reading(make(labels))])
 
 
+@pytest.mark.parametrize(
+    ("make", "row", "corrected"),
+    [
+        *((make, 0.5, 0.25) for make in (in_tensors, in_a_table, InAList)),
+        *((make, [1, 2], [1, 3]) for make in (in_tensors, in_a_table, InAList)),
+        *((make, "a txet", "a text") for make in (in_a_table, InAList)),
+        (InAList, {"image": "/data/a.png"}, {"image": "/data/b.png"}),
+    ],
+)
+def test_one_corrected_row_of_any_kind_is_found(make, row, corrected, monkeypatch):
+    monkeypatch.setattr(row_sample, "SECONDS", 0.0)
+    rows = [row] * ROWS
+    first, again = (hash_data([Reading(make([*rows]))]) for _ in range(2))
+    rows[1234] = corrected
+    assert first == again != hash_data([Reading(make(rows))])
+
+
+def test_files_in_another_folder_and_a_model_that_trains_change_no_rows():
+    class Files(InAList):
+        def __getitem__(self, index):
+            return self.targets[index][1]
+
+    here, there = (Files([(f"/{top}/{i}.png", i) for i in range(99)]) for top in "ab")
+    here.model, there.model = (torch.nn.Linear(1, 99) for _ in range(2))
+    assert hash_data([Reading(here)]) == hash_data([Reading(there)])
+
+
 def test_a_stream_is_recognized_by_its_first_rows():
     first, again, other = (hash_data([Reading(Stream(start))]) for start in (0, 0, 1))
     assert first == again != other
