@@ -371,21 +371,24 @@ class Engine:
 
         return self.membership.together(self.drain, synchronized_first, afterwards)
 
-    def average(self, slot: str = WEIGHTS, *, exact: bool = False) -> Steps:
+    def average(self, slot: str = WEIGHTS, *, exact: bool = False, of_first: bool = False) -> Steps:
         """Replace a slot by its exact mean over nodes, the same bits on every rank.
 
         The weights become the method's shared model instead if it has one, unless ``exact``, or the
-        program has just edited them. With a lead, the next step goes on from the replica.
+        program has just edited them. With a lead, the next step goes on from the replica. With
+        ``of_first``, only the first rank counts in a mean.
         """
         edited = self._changes.changed_suddenly()  # The drain takes an edit for seen.
-        merge = Merge(self.rounds, self._changes, slot, exact=exact, edited=edited)
+        merge = Merge(
+            self.rounds, self._changes, slot, exact=exact, edited=edited, of_first=of_first
+        )
         yield from self.together(partial(merge.between_nodes, self.replaced), merge.within_node)
 
     def merge_replicas(self, state: OptimizerState) -> Steps:
         """Make the nodes' weights and their optimizers' states equal; see ``needs_merge``."""
         yield from self.together(self.replicas.compare_weights)
         if self.replicas.weights_differ:
-            yield from self.average()
+            yield from self.average(of_first=self.replicas.began_apart)
         merge = StateMerge(self.rounds, state)
         yield from self.together(merge.between_nodes, merge.within_rank)
         self.replicas.note_merge()

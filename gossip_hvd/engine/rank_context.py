@@ -183,6 +183,15 @@ class RankContext:
         ctx.late_sends, ctx.rms, ctx.compact_sizes = self.late_sends, self.rms, self.compact_sizes
         return ctx
 
+    def with_ranks_as_nodes(self) -> RankContext:
+        """This context for a mean of weights that may differ inside a node."""
+        if max(map(len, self.cluster.nodes)) == 1:
+            return self
+        ranks = Cluster(tuple((rank,) for node in self.cluster.nodes for rank in node))
+        return RankContext(
+            ranks, self.rank, self.layout, self.wire, self.values.memory, record=self.record
+        )
+
     def on(self, memory: Memory) -> RankContext:
         """This context with other values of the same layout."""
         ctx = copy(self)

@@ -10,10 +10,10 @@ from losses import Job
 from repeats import repeats
 from test_relayed_broadcast import CLUSTER, CountedPost
 
-from gossip_hvd.anywhere.elastic.engine import MeanOfTrained
 from gossip_hvd.anywhere.elastic.operations import LastingOperations
 from gossip_hvd.errors import OperationError
 from gossip_hvd.methods.contract import Arrival, State
+from gossip_hvd.methods.mean_of_trained import MeanOfTrained
 from gossip_hvd.methods.plan import WEIGHTS, Stage
 
 SIZE = 9 * 4096

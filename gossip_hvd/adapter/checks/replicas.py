@@ -165,7 +165,7 @@ def began_apart(first: int, second: int, where: str, *, gossips: bool = True) ->
     fault = f"ranks {first} and {second} began training with different weights ({where})"
     remedy = f"Broadcast before their first step, as DDP's constructor does: {broadcast}."
     if not gossips:
-        return f"{fault}. The job merges them, but such a mean learns worse. {remedy}"
+        return f"{fault}. The job gives all ranks those of rank 0 after a few steps. {remedy}"
     return (
         f"{fault}, and gossip mixes them: the mean of two random initializations is too small, "
         f"and learns worse. {remedy} If each node resumes a replica of its own, load "

@@ -33,9 +33,8 @@ and a new node is sent both at the step where it joins.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import cache, partial
 from itertools import chain
 from typing import Any, cast
@@ -48,7 +47,6 @@ from gossip_hvd.anywhere.elastic.transactions import Missing, Transactions
 from gossip_hvd.anywhere.elastic.view import Position, View
 from gossip_hvd.buffer.device import cut_grains
 from gossip_hvd.buffer.memory import Bytes, Memory, PlainMemory
-from gossip_hvd.buffer.mixing import mean
 from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flights.shard_votes import ShardVotes
@@ -58,41 +56,13 @@ from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.weights.values import Snapshot
 from gossip_hvd.errors import ConfigError, NodeLostError
 from gossip_hvd.failures.waits import Subject
-from gossip_hvd.methods import Method, RoundedAllReduce
-from gossip_hvd.methods.contract import Arrival, Context, Slots, State
+from gossip_hvd.methods import RoundedAllReduce
+from gossip_hvd.methods.mean_of_trained import MeanOfTrained
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS, Round
-from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
 
 ContextInView = Callable[[View, Memory], RankContext]
 """Makes this rank's context in a view, with a wire that no other view uses."""
-
-
-@dataclass(frozen=True)
-class MeanOfTrained(Method):
-    """Averages the nodes that have trained, and leaves out new ones.
-
-    Attributes:
-        trained: whether this node has.
-    """
-
-    trained: bool = True
-
-    def note(self, state: State, number: int, context: Context) -> Sequence[float]:
-        """Return m, the weight of this node in the mean."""
-        return (float(self.trained),)
-
-    def apply(self, state: State, arrival: Arrival, slots: Slots) -> None:
-        """Compute Σ m x / Σ m, or the mean of all nodes if all are new."""
-        if arrival.stage.rule != "mean":
-            super().apply(state, arrival, slots)
-            return
-        now = slots[arrival.slot]
-        values, masses = [now, *arrival.received], arrival.masses
-        notes = [arrival.own_note, *(arrival.notes[peer] for peer in arrival.peers)]
-        counted = [i for i, note in enumerate(notes) if note[0]] or range(len(notes))
-        scale = len(counted) / sum(masses[i] for i in counted)
-        mean([values[i] for i in counted], now, [scale * masses[i] for i in counted])
 
 
 def _averages_gradients(plan: Round) -> bool:
@@ -471,9 +441,4 @@ class ElasticNodes(FixedNodes):
         differ.
         """
         ctx = self._control.ctx
-        if len(ctx.cluster.nodes) > 1 or not ctx.siblings:
-            return ctx
-        ranks = Cluster(tuple((rank,) for rank in ctx.cluster.nodes[0]))
-        return RankContext(
-            ranks, ctx.rank, ctx.layout, ctx.wire, ctx.values.memory, record=ctx.record
-        )
+        return ctx if len(ctx.cluster.nodes) > 1 else ctx.with_ranks_as_nodes()

@@ -3,7 +3,8 @@
 Replicas *may differ* after gossip, and after whatever can bring its results back: a load, a
 restore, a new optimizer, other parameters, ``join``. They also may if samples of the weights
 differ, which the ranks compare now and then, whatever the cause. The step then ends with a merge
-(``Engine.merge_replicas``), which leaves alone what is equal to the bit.
+(``Engine.merge_replicas``), which leaves alone what is equal to the bit. If they differ from the
+start, a broadcast is missing, so the merge takes the first rank's weights: it may have loaded them.
 
 A merge needs every rank at the end of its step. But a rank may skip the step, or be out of data,
 and it takes part in the round all the same. So the ranks vote inside the round on whether its step
@@ -30,6 +31,9 @@ FIRST_COMPARISON, PERIOD = 4, 32
 """The first round that compares samples, by which scripts have broadcast their weights; and the
 rounds between two later ones."""
 
+NAMED, KNOWN = 1, 2
+"""Why a rank expects a difference: a check has named one, or the job has done what causes one."""
+
 PARTS = 8
 """A sample is compared by the sums of so many parts."""
 
@@ -44,6 +48,7 @@ class EqualReplicas:
         may_differ: whether a merge is needed; equal on all ranks after the next vote.
         needs_merge: whether the step of the last round ends with one.
         is_unexpected: whether only the samples have called for it.
+        began_apart: whether it precedes all that may leave replicas apart.
         weights_differ: the result of ``compare_weights``.
         compares: whether the ranks compare samples, and merge if these differ.
     """
@@ -51,6 +56,7 @@ class EqualReplicas:
     def __init__(self, rounds: RoundRunner) -> None:
         self._rounds = rounds
         self.may_differ = self.needs_merge = self.is_unexpected = self.weights_differ = False
+        self.began_apart = False
         self._ends_every_step = self._is_watched = self._is_vote_due = self._knows_cause = False
         self.compares = False
         self._awaits_broadcast: Callable[[], bool] = lambda: False
@@ -131,7 +137,9 @@ class EqualReplicas:
         has_skipped = has_gossiped and not is_in_step
         is_absent = has_skipped or is_out_of_data or self._awaits_broadcast()
         votes = yield from rounds.membership.transaction(self._vote(number, is_absent=is_absent))
-        is_any_absent, is_expected, samples_differ, self._spacing = votes
+        is_any_absent, expected, samples_differ, self._spacing = votes
+        is_expected = expected > 0
+        self.began_apart = number <= FIRST_COMPARISON and expected < KNOWN
         self._is_vote_due, self._steps = False, 0
         self.is_unexpected = samples_differ and not (is_expected or is_any_absent)
         self.may_differ = is_expected or self.is_unexpected
@@ -139,22 +147,23 @@ class EqualReplicas:
 
     def _vote(
         self, number: int, *, is_absent: bool
-    ) -> Generator[Subject, None, tuple[bool, bool, bool, int]]:
-        """Return if a rank is absent, if one expects a difference, if one shows, and a spacing."""
+    ) -> Generator[Subject, None, tuple[bool, int, bool, int]]:
+        """Return if a rank is absent, why one expects a difference, if one shows, and a spacing."""
         taken_before, sample = self._sample or (-1, np.empty(0))
         parts = np.array_split(sample, PARTS)
-        expects, self._knows_cause = self.may_differ or self._knows_cause, False
+        expects = KNOWN if self.may_differ else NAMED if self._knows_cause else 0
+        self._knows_cause = False
         flags = is_absent, expects, taken_before != number, self._steps, -self._steps
         norms = [float(np.linalg.norm(part)) for part in parts]
         sums = [float(part.sum()) for part in parts]
         numbers = [self._own_spacing, *flags, *norms]
         (spacing, *largest), spread = yield from largest_and_spread(self._rounds, numbers, sums)
-        is_any_absent, is_expected, lacks_sample, most_steps, negated_fewest, *norms = largest
+        is_any_absent, expected, lacks_sample, most_steps, negated_fewest, *norms = largest
         # Ranks that skip steps on their own could miss the merge; the checks warn of them.
         is_comparable = not lacks_sample and most_steps == -negated_fewest
         tolerances = ROUNDING * math.sqrt(1 + number) * np.array(norms)
         samples_differ = is_comparable and bool((spread > tolerances).any())
-        return bool(is_any_absent), bool(is_expected), samples_differ, int(spacing)
+        return bool(is_any_absent), int(expected), samples_differ, int(spacing)
 
     def compare_weights(self) -> Steps:
         """Set ``weights_differ`` by a checksum of all weights; all ranks must call, drained."""

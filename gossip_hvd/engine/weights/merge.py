@@ -17,6 +17,7 @@ from gossip_hvd.engine.vote import largest_everywhere
 from gossip_hvd.engine.weights.weight_changes import WeightChanges
 from gossip_hvd.failures.waits import Facts, Subject
 from gossip_hvd.methods.contract import Method
+from gossip_hvd.methods.mean_of_trained import MeanOfTrained
 from gossip_hvd.methods.plan import WEIGHTS, Round, Stage, Transfer
 
 Replicas = Literal["unshared", "equal", "edited", "shared"]
@@ -34,13 +35,22 @@ class Merge:
         slot: what is merged.
         exact: whether to take the mean also if there is a shared model.
         edited: whether the program has just edited this rank's weights.
+        of_first: whether only the first rank counts in a mean.
     """
 
     def __init__(
-        self, rounds: RoundRunner, changes: WeightChanges, slot: str, *, exact: bool, edited: bool
+        self,
+        rounds: RoundRunner,
+        changes: WeightChanges,
+        slot: str,
+        *,
+        exact: bool,
+        edited: bool,
+        of_first: bool = False,
     ) -> None:
         self._rounds, self._changes = rounds, changes
         self._slot, self._exact, self._edited = slot, exact, edited
+        self._of_first = of_first
         self._found: Replicas = "unshared"
 
     def between_nodes(self, replaced: Callable[[], None]) -> Steps:
@@ -62,7 +72,11 @@ class Merge:
                 rounds.membership.before_mean()
             self._prepare_lead()
             weighing = Method() if self._found == "edited" else method
-            yield from rounds.mean_of(rounds.ctx, self._slot, weighing)
+            ctx = rounds.ctx
+            if self._of_first:
+                ctx = ctx.with_ranks_as_nodes()
+                weighing = MeanOfTrained(trained=ctx.node == 0)
+            yield from rounds.mean_of(ctx, self._slot, weighing)
 
     def within_node(self) -> Steps:
         """Take the shared model if the nodes have agreed on that, and end the merge."""

@@ -108,10 +108,27 @@ def test_an_option_without_effect_and_a_refusal_name_the_method_that_was_typed(m
 @on_ranks([Job(2)])
 def test_a_missing_broadcast_gets_one_warning_that_does_not_speak_of_gossip(me: Rank) -> None:
     torch.manual_seed(me.rank)
-    with scripted({}), warned(me, "began training with different weights", "merges them"):
+    with scripted({}), warned(me, "began training with different weights", "those of rank 0"):
         with mock.patch.object(hvd, "broadcast_parameters"):
             run = wrapped()
         train(*run, steps=6)
+
+
+@on_ranks([Job(2), Job(4, "auto", 2)])
+def test_weights_that_rank_0_alone_has_loaded_are_not_averaged_with_random_ones(me: Rank) -> None:
+    torch.manual_seed(me.rank)
+    model = torch.nn.Linear(64, 64)
+    if me.rank == 0:
+        model.load_state_dict({"weight": torch.full((64, 64), 7.0), "bias": torch.ones(64)})
+    sgd = torch.optim.SGD(model.parameters(), lr=1e-4)
+    with scripted({}):
+        optimizer = hvd.DistributedOptimizer(sgd, model.named_parameters(), method="auto")
+        for _ in range(6):
+            optimizer.zero_grad()
+            model(torch.randn(2, 64)).mean().backward()
+            optimizer.step()
+    assert (model.weight - 7).abs().max() < 0.01
+    assert me.gather(model.weight.tolist()) == [model.weight.tolist()] * me.size
 
 
 @on_ranks([Job(2)])
