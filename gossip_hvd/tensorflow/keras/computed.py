@@ -1,7 +1,8 @@
 """``compute_gradients`` of Keras 2: averaged, as with Horovod, so that a program can clip them.
 
 ``apply_gradients`` cannot know where its gradients come from, and averages them again, which
-changes nothing where they are equal. So the average here has no factor and runs no round.
+changes nothing where they are equal. So the average here has no factor and runs no round, and
+``apply_gradients`` makes a sum of it or accumulates it, if the program has asked for that.
 ``minimize``, and with it ``fit``, averages only once.
 """
 
@@ -27,22 +28,21 @@ _first: weakref.WeakKeyDictionary[VariablesTraining, dict[object, tuple[list[int
 
 
 def averaged(
-    training: VariablesTraining, passes: int, gradients: Sequence[Any], variables: Sequence[Any]
+    training: VariablesTraining, gradients: Sequence[Any], variables: Sequence[Any]
 ) -> list[Any]:
     """The mean of each gradient over the ranks that share it: the node, or all with all-reduce."""
     framework, how, current = training.framework, training.how, training.model.session
     everywhere = training.model.may_all_reduce and not current.roster.stays_alone
     if how.process_set is None and not everywhere:
         return list(gradients)
-    if passes > 1 or how.op != framework.hvd.Average:
-        _warn(training, "backward_passes_per_step" if passes > 1 else "op=hvd.Sum")
-        return list(gradients)
+    if how.op != framework.hvd.Average:
+        _warn_of_sum(training)
     kinds, weight = _agreed(training, everywhere, gradients, variables)
     places = [i for i, kind in enumerate(kinds) if kind != ABSENT]
     own = [framework.of_kind(kinds[i], gradients[i], variables[i]) for i in places]
     names = tuple(f"computed_{i}" for i in places)
     node = None if everywhere else how.process_set
-    unscaled = replace(how, factor=1.0, changing=None, routes=None)
+    unscaled = replace(how, op=framework.hvd.Average, factor=1.0, changing=None, routes=None)
     plain = replace(unscaled, groups=0, weight=weight, names=names, process_set=node)
     means = framework.average(own, replace(plain, in_order=kinds != _kinds(training, gradients)))
     if everywhere:
@@ -76,12 +76,12 @@ def _agreed(
     return [max(pair) for pair in zip(mine, kinds, strict=True)], float(weight)
 
 
-def _warn(training: VariablesTraining, argument: str) -> None:
+def _warn_of_sum(training: VariablesTraining) -> None:
     messages.warn(
         "own gradients",
-        f"with {argument}, compute_gradients returns this rank's own gradients, and "
-        "apply_gradients reduces them. With Horovod they are reduced first, so clipping "
-        "between the two differs: give the optimizer clipnorm or global_clipnorm instead.",
+        "with op=hvd.Sum, compute_gradients returns the mean of the ranks' gradients, and "
+        "apply_gradients steps with their sum. Horovod returns the sum, so divide a threshold for "
+        "clipping by the number of ranks, or give the optimizer clipnorm or global_clipnorm.",
         where="rank_0",
         once_for=training,
     )

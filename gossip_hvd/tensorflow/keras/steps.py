@@ -21,7 +21,11 @@ from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.arguments import passes_of
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.computed import averaged
-from gossip_hvd.tensorflow.keras.traced_scale import needs_second_trace, note_scaled_loss
+from gossip_hvd.tensorflow.keras.traced_scale import (
+    early_scale,
+    needs_second_trace,
+    take_early_scale,
+)
 from gossip_hvd.tensorflow.keras.unaveraged import stepping
 from gossip_hvd.tensorflow.keras.versions import RELEASE, ops, version_of
 
@@ -155,8 +159,14 @@ class Keras3Step(_Base):  # type: ignore[misc]
         """Keras's ``scale_loss``, the only method that is given the loss."""
         self._note_loss(loss)
         self._expect_step()
-        note_scaled_loss(self)
+        if (scale := early_scale(self, outside_the_trace)) is not None:
+            return ops.multiply(loss, scale)
         return super().scale_loss(loss)
+
+    def add_variable(self, *args: Any, **kwargs: Any) -> Any:
+        """Keras's ``add_variable``, unless a graph reads this variable already."""
+        scale = take_early_scale(self, kwargs.get("name"))
+        return super().add_variable(*args, **kwargs) if scale is None else scale
 
     def stateless_apply(self, *args: Any, **kwargs: Any) -> NoReturn:
         """Refused: a round changes the variables themselves.
@@ -286,7 +296,7 @@ class Keras2Step(_Base):  # type: ignore[misc]
             pairs = list(compute())
         self.enter_job()
         grads, variables = [g for g, _ in pairs], [v for _, v in pairs]
-        means = averaged(self._gossip_adapter, self._wrapping.passes, grads, variables)
+        means = averaged(self._gossip_adapter, grads, variables)
         return list(zip(means, variables, strict=True))
 
     def _ordinary_copy(self, memo: dict[int, Any]) -> Any:

@@ -1,30 +1,22 @@
 """Keeps a graph from scaling the loss by a constant while the optimizer's loss scale changes.
 
 ``scale_loss`` is the one method of a step that precedes the optimizer's build. Until then, that of
-``LossScaleOptimizer`` uses the initial scale. Keras relies on ``tf.function`` to trace the step
-again, which it does only if that same function has made the optimizer's variables.
+``LossScaleOptimizer`` uses the initial scale, and a graph would keep it. So the variable of the
+scale is made when a graph first needs it, and the build takes it over.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any
 
 import keras
 
-from gossip_hvd import messages
-from gossip_hvd.adapter.model import Model
 from gossip_hvd.tensorflow.keras.backend import framework
 
-TOPIC = "constant loss scale"
-CONSTANT_SCALE = (
-    "a tf.function has traced optimizer.scale_loss before the optimizer was built, and is not "
-    "traced again. So it keeps the initial loss scale, and the gradients are wrong once that scale "
-    "changes. Call optimizer.build(model.trainable_variables) first."
-)
-
-
-def _warn(model: Model) -> None:
-    messages.warn(f"{TOPIC}: {model.number}", CONSTANT_SCALE, where="job")
+SCALE, EARLY = "dynamic_scale", "_gossip_hvd_scale"
+"""Keras's name of that variable, and the optimizer's attribute that has it until the build."""
 
 
 def needs_second_trace(optimizer: Any) -> bool:
@@ -32,13 +24,23 @@ def needs_second_trace(optimizer: Any) -> bool:
     return optimizer._original_class.scale_loss is not keras.optimizers.Optimizer.scale_loss
 
 
-def note_scaled_loss(optimizer: Any) -> None:
-    """Arrange for a warning if the last trace of ``scale_loss`` has found no scale to read."""
-    is_dynamic = isinstance(optimizer, keras.optimizers.LossScaleOptimizer)
-    if not (is_dynamic and framework().tracing() and hasattr(optimizer, "gossip")):
-        return
-    due = optimizer._gossip_adapter.model.at_next_reduction
-    if optimizer.built:
-        due.pop(TOPIC, None)
-    else:
-        due[TOPIC] = _warn
+def early_scale(optimizer: Any, scope: Callable[[], AbstractContextManager[None]]) -> Any:
+    """Return the scale's variable, made within ``scope``; None if ``scale_loss`` needs no help."""
+    scaler = keras.optimizers.LossScaleOptimizer
+    is_dynamic = optimizer._original_class.scale_loss is scaler.scale_loss
+    if optimizer.built or not (is_dynamic and framework().tracing()):
+        return None
+    if EARLY not in vars(optimizer):  # An assignment would let Keras list it first, and twice.
+        value = keras.initializers.Constant(optimizer.initial_scale)
+        with scope(), keras.name_scope(optimizer.name):
+            scale = keras.Variable(value, (), "float32", trainable=False, name=SCALE)
+        vars(optimizer)[EARLY] = scale
+    return vars(optimizer)[EARLY]
+
+
+def take_early_scale(optimizer: Any, name: str | None) -> Any:
+    """Give the optimizer the variable of this name and return it, if a graph has made it."""
+    scale = vars(optimizer).pop(EARLY, None) if name == SCALE else None
+    if scale is not None:
+        optimizer._track_variable(scale)
+    return scale

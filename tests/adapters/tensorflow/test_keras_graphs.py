@@ -14,7 +14,6 @@ from any_keras import keras
 from keras_models import FEATURES, LAYERS, compiled, data, lines, on, sgd, small, values
 from rank import Rank
 from ranks import Job, on_ranks
-from warned import warned
 
 import gossip_hvd.keras as hvd
 import gossip_hvd.tensorflow as hvd_tf
@@ -310,28 +309,25 @@ def test_a_loss_scale_that_changes_leaves_the_steps_of_a_graph_as_they_are(me: R
 
 @pytest.mark.keras3
 @on_ranks(PAIR)
-def test_a_function_that_keeps_the_initial_loss_scale_is_named(me: Rank) -> None:
-    """Keras alone has this fault too, if another function applies the gradients."""
+def test_a_function_that_is_traced_before_the_build_follows_the_loss_scale(me: Rank) -> None:
+    """Keras alone keeps the initial scale, if another function applies the gradients."""
+    weights = [keras.Variable([0.0])]
+    scaler = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(1.0), 64.0, 2)
+    optimizer = hvd.DistributedOptimizer(scaler, method="auto")
 
-    def train(*, builds_first):
-        weights = [keras.Variable([0.0])]
-        scaler = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(1.0))
-        optimizer = hvd.DistributedOptimizer(scaler, method="auto")
-        if builds_first:
-            optimizer.build(weights)
+    @tf.function
+    def gradients():
+        with tf.GradientTape() as tape:
+            loss = optimizer.scale_loss(tf.reduce_sum(weights[0]))
+        return tape.gradient(loss, weights)
 
-        @tf.function
-        def gradients():
-            with tf.GradientTape() as tape:
-                loss = optimizer.scale_loss(tf.reduce_sum(weights[0]))
-            return tape.gradient(loss, weights)
-
-        tf.function(lambda found: optimizer.apply(found, weights))(gradients())
-
-    with warned(me):
-        train(builds_first=True)
-    with warned(me, "keeps the initial loss scale", "optimizer.build"):
-        train(builds_first=False)
+    apply = tf.function(lambda found: optimizer.apply(found, weights))
+    for _ in range(6):
+        apply(gradients())
+    assert (optimizer.dynamic_scale.numpy(), weights[0].numpy()) == (8 * 64, -6)
+    plain = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(1.0))
+    plain.build(weights)
+    assert [v.name for v in optimizer.variables] == [v.name for v in plain.variables]
 
 
 @pytest.mark.keras3
@@ -343,12 +339,12 @@ def test_a_function_may_build_a_second_loss_scaler_as_in_earlier_releases(me: Ra
             loss = optimizer.scale_loss(tf.reduce_sum(weight))
         optimizer.apply(tape.gradient(loss, [weight]), [weight])
 
-    for words in ((), ("keeps the initial loss scale",)):
-        scaler = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(1.0))
+    for _ in range(2):
+        scaler = keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(1.0), 64.0, 2)
         optimizer, weight = hvd.DistributedOptimizer(scaler, method="auto"), tf.Variable([0.0])
-        with warned(me, *words):
+        for _ in range(4):
             step(optimizer, weight)
-        assert weight.numpy() == -1
+        assert weight.numpy() == -4
 
 
 @on_ranks(PAIR)

@@ -53,6 +53,24 @@ def test_compute_gradients_averages_before_the_program_clips(me: Rank) -> None:
 
 @pytest.mark.keras2
 @on_ranks(TWO)
+def test_compute_gradients_averages_also_for_a_sum_and_for_accumulation(me: Rank) -> None:
+    passes = {"backward_passes_per_step": 2, "average_aggregated_gradients": True}
+    for options, moved in (({"op": hvd.Sum}, 2 * 4), (passes, 2)):
+        weight = tf.Variable(0.0)
+        optimizer = hvd.DistributedOptimizer(
+            keras.optimizers.SGD(1.0), method="allreduce", **options
+        )
+        for _ in range(2):
+            with tf.GradientTape() as tape:
+                loss = (1.0 + 2 * me.rank) * weight
+            pairs = optimizer.compute_gradients(loss, [weight], tape=tape)
+            assert pairs[0][0] == 2
+            optimizer.apply_gradients(pairs)
+        assert weight.numpy() == -moved
+
+
+@pytest.mark.keras2
+@on_ranks(TWO)
 def test_fit_averages_once_and_a_sum_is_named(me: Rank) -> None:
     with patch.object(steps, "averaged") as averaged:
         trained(me, sgd(method="allreduce"), small())
