@@ -130,15 +130,16 @@ CHECKPOINT: tuple[Fault, ...] = (
         Fault(
             "interrupt of a rank that saves a checkpoint, when others delete the one before",
             "def late(*arguments):\n"
-            "    agreed(*arguments)\n"
+            "    every = agreed(*arguments)\n"
             "    if os.path.exists(directory() + '/checkpoint-000001/manifest.json'):\n"
             "        while os.path.exists(directory() + '/checkpoint-000000'):\n"
             "            time.sleep(0.01)\n"
             "        interrupt()\n"
-            "agreed = job.require_success\n"
+            "    return every\n"
+            "agreed = job._of_leaders\n"
             f"{FIRST}"
             "if hvd.rank() == 0:\n"
-            "    job.require_success = late\n"
+            "    job._of_leaders = late\n"
             "save(2, keep=1)",
             1,
             interrupted(0),
