@@ -96,7 +96,7 @@ class EngineFactory:
         """Take what the adapter has found out about the optimizer, also for the running tuner."""
         self.facts = facts
         if facts.mixes_values:
-            cause = f"{facts.name} may magnify the error, since its step mixes a tensor's values"
+            cause = f"the step of {facts.name} mixes a tensor's values, which magnifies the error"
             self.evidence.rule_out(QUANTIZED, cause)
         for tuner in self._tuners:
             tuner.optimizer, tuner.error_check.is_linear = self._optimizer_kind, facts.is_linear

@@ -351,7 +351,7 @@ class Model:
             evidence.impose(self._all_but_first_choice)
         elif limit:
             evidence.impose(ruled_out_by_default(len(self.session.cluster.nodes)))
-            evidence.impose(rounding_float64(layout))
+            evidence.impose(rounding_float64(layout), "the model has gradients in float64")
         if limit:
             evidence.bar_gossip("" if limit == BASELINE else NO_METHOD)
         if name in COMPRESSORS.values():

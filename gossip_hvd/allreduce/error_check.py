@@ -28,9 +28,16 @@ import numpy as np
 from gossip_hvd.allreduce.buckets import Buckets
 from gossip_hvd.allreduce.parts import Sum, travels_exactly
 from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.compression.normalized import Normalized
 
 PERIOD = 32
 """The most rounds from one measured round to the next."""
+
+STALE = 4 * PERIOD
+"""The rounds for which a tensor's verdict holds, if the measured ones give it no gradient."""
+
+LEARNING = 8
+"""The rounds in which a running RMS learns the sizes of a harmed tensor, if it can."""
 
 RECOVERED, RECOVERED_WITHOUT_NOISE = 0.6, 0.25
 """A tensor counts as harmed until its harm has fallen below the first. While the gradient stands
@@ -95,7 +102,9 @@ class ErrorCheck:
     def forget(self) -> None:
         """Begin again, with other nodes or another codec; all ranks must call."""
         self.harmed = frozenset[int]()
-        self._interval, self._rounds_left = 1, 0
+        self._interval, self._rounds_left, self._rounds = 1, 0, 0
+        self._judged_at: Array | int = -STALE  # for each tensor, the round of its last verdict
+        self._is_normalized = False
 
     @property
     def exact(self) -> frozenset[int]:
@@ -107,6 +116,20 @@ class ErrorCheck:
         """Whether the next quantized round is measured."""
         return self._is_on and self._rounds_left <= 0
 
+    @property
+    def may_recover_soon(self) -> bool:
+        """Whether tensors travel exactly only until a new running RMS knows them."""
+        return bool(self.exact) and self._is_normalized and self._rounds <= LEARNING
+
+    def has_unjudged(self, peaks: Array) -> bool:
+        """Return whether a tensor that may be rounded has a gradient, but no recent verdict."""
+        is_stale = self._rounds - self._judged_at >= STALE
+        return self._corrects and bool(np.any(is_stale & (peaks > 0)))
+
+    def measure_next(self) -> None:
+        """Measure the next quantized round; all ranks must call."""
+        self._rounds_left = 0
+
     def accepts(self, verdict: Verdict | None, buckets: Buckets) -> bool:
         """Count a quantized round; return False if it must be repeated with more exact tensors.
 
@@ -114,13 +137,13 @@ class ErrorCheck:
             verdict: equal on all ranks; None if the round was not measured.
             buckets: of the round.
         """
-        before = self.exact
+        before, self._is_normalized = self.exact, isinstance(buckets.codecs[0], Normalized)
         if verdict is not None and np.isfinite(verdict.harms).all():  # Else the step is skipped.
             self._take(*verdict)
             self.report(verdict, buckets)
         if not self.exact <= before:
             return False
-        self._rounds_left -= 1
+        self._rounds_left, self._rounds = self._rounds_left - 1, self._rounds + 1
         return True
 
     def _take(self, harms: Array, noise: float) -> None:
@@ -128,8 +151,8 @@ class ErrorCheck:
         self.harmed = frozenset(
             i for i, harm in enumerate(harms) if harm > 1 or (i in before and not 0 <= harm < limit)
         )
-        is_open = self.harmed or UNKNOWN in harms
-        self._interval = min(2 * self._interval, PERIOD) if is_open else PERIOD
+        self._judged_at = np.where(harms == UNKNOWN, self._judged_at, self._rounds)
+        self._interval = min(2 * self._interval, PERIOD) if self.harmed else PERIOD
         self._rounds_left = self._interval = self._interval if self.harmed <= before else 1
 
     def report(self, verdict: Verdict, buckets: Buckets) -> None:

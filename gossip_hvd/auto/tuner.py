@@ -388,10 +388,12 @@ class Tuner(FixedOptions):
         if device and reviews and is_timed and on_device is None:
             device.synchronize()  # The host is ahead, and would take the GPU's work for a wait.
         timer.round_begins(rounds.early, rounds.progress.cpu_seconds)
-        exact = self.error_check.exact
+        check = self.error_check
+        exact = check.exact
         yield from self._ratio.with_probes(round_) if self._ratio else round_
         timer.round_ends()
-        is_timed = is_timed and exact == self.error_check.exact  # Later rounds have other bytes.
+        if exact != check.exact or check.may_recover_soon:  # Later rounds have other bytes.
+            is_timed = False
         has_times = is_timed and on_device is None
         is_sampled = has_times and timer.keep_sample(number)
         if reviews:
@@ -501,8 +503,9 @@ class Tuner(FixedOptions):
             configs, present = self.state.candidates, leader.state.present
             leader_rounds = max(1, math.ceil(leader._rounds_to_review / rate))
             leader_choice = configs.index(present) + 1 if present in configs else 0
+        steps = self._window.recent_steps(self.rounds.ctx.asking.link.rate)
         return _Ballot(
-            steps=self._window.recent_steps(self.rounds.ctx.asking.link.rate),
+            steps=steps._replace(has_harmed=bool(self.error_check.exact)),
             latency=job.latency,
             bits=job.bits,
             is_tiny=job.is_tiny,

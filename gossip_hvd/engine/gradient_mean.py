@@ -49,7 +49,7 @@ class Objection(Enum):
     OTHER_RMS = auto()
     """The ranks differ in the running RMS, as after each has loaded its own shard of it."""
     HARMFUL = auto()
-    """The codec would harm a tensor, which the next attempt sends exactly."""
+    """The codec may harm a tensor, which the next attempt measures, or else sends exactly."""
 
 
 def is_all_reduce(method: Method, plan: Round, nodes: int) -> bool:
@@ -171,7 +171,8 @@ class GradientMean(InFlight):
         notes[ctx.node] = spec.note
         misfits = buckets.is_quantized and (any_needs_exact[0] or is_out_of_range(buckets, peaks))
         offer = self._offer_collectives()
-        judged = [*verdict.harms, verdict.noise] if verdict else []
+        unjudged = buckets.is_quantized and self._check.has_unjudged(peaks)
+        judged = [*verdict.harms, verdict.noise] if verdict else [unjudged]
         of_all = np.concatenate([[misfits], common, notes.ravel(), judged, offer])
         of_all = (yield from self._rows_of_nodes(of_all)).max(axis=0)
 
@@ -189,6 +190,9 @@ class GradientMean(InFlight):
         objections = {objection for objection, numbers in found.items() if numbers.any()}
         if objections or not buckets.is_quantized:
             return objections
+        if verdict is None and agreed[0]:
+            self._check.measure_next()
+            return {Objection.HARMFUL}
         verdict = verdict and Verdict(agreed[:-1], agreed[-1])
         return set() if self._check.accepts(verdict, buckets) else {Objection.HARMFUL}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from gossip_hvd.allreduce.error_check import PERIOD
+from gossip_hvd.allreduce.error_check import PERIOD, STALE
 from gossip_hvd.auto.candidates import FIVE_LEVELS
 from gossip_hvd.auto.evidence import EvidenceRecord
 from gossip_hvd.auto.guards.rounding import RoundingGuard
@@ -82,14 +82,24 @@ def test_harm_that_begins_later_is_found_within_a_period():
     assert job.step(PERIOD - 2) == [5]
 
 
-def test_a_tensor_is_judged_soon_after_its_first_gradient_and_a_skipped_step_is_no_verdict():
+def test_a_tensor_is_judged_with_its_first_gradient_and_a_skipped_step_is_no_verdict():
     job = Job("4")
     job.sizes[2], job.sizes[7, 0] = 0, np.inf
     job.step(3)
     job.sizes[7, ::16] = 100
-    assert job.step() == [2, 7]
+    assert job.step(4) == [2, 7]
     job.sizes[2] = job.sizes[7]
     assert job.step() == [2, 7]
+
+
+@pytest.mark.extended
+def test_a_tensor_that_no_measured_round_uses_is_judged_again_all_the_same():
+    job, exact = Job("4"), []
+    for step in range(STALE + 2 * PERIOD):
+        job.sizes[:2] = [[step % 2], [1 - step % 2]]
+        job.sizes[:2, ::16] *= 100 if step > 4 else 1
+        exact = [*exact[-1:], job.step()]
+    assert exact == [[0, 1], [0, 1]]
 
 
 def test_differences_between_nodes_that_cancel_in_the_mean_are_no_noise():

@@ -55,7 +55,8 @@ class RoundingGuard(ErrorCheck):
         name = buckets.layout.fields[worst].name
         assert codec is not None
         if self._evidence and lasting[worst] > 1:
-            text = f"few bits would harm the gradient of {name!r}, so it is averaged exactly."
+            more = f" and {others} more" if (others := np.count_nonzero(lasting > 1) - 1) else ""
+            text = f"few bits would harm the gradient of {name!r}{more}, which stays exact."
             messages.inform(self._topic, text, where="rank_0", once=True)
         elif not self._evidence and lasting[worst] > ALARMING:
             can_normalize = not (self.is_linear or isinstance(codec, Normalized))

@@ -70,7 +70,11 @@ class Estimates:
             one: max(0.0, self._punctual_step(one) - self.model.punctual_step(one))
             for one in self._timings
         }
-        alike = [seconds for one, seconds in overheads.items() if _run_same_code(one, config)]
+        alike = [
+            seconds
+            for one, seconds in overheads.items()
+            if _run_same_code(one, config) and not self._timings[one].has_harmed
+        ]
         if not self.model.late:
             common = min(steps.wait_for_peers for steps in self._timings.values())
         else:

@@ -77,6 +77,7 @@ class RecentSteps(NamedTuple):
         shortest: ``step`` on the rank that has the least.
         part: of the rounds that mix, 0 to 1.
         rate: the bytes per second that our link has carried; 0 if that is not known.
+        has_harmed: whether tensors have travelled exactly that other codecs may not harm.
     """
 
     step: float
@@ -90,6 +91,7 @@ class RecentSteps(NamedTuple):
     shortest: float = 0.0
     part: float = 1.0
     rate: float = 0.0
+    has_harmed: bool = False
 
     @property
     def waited(self) -> float:

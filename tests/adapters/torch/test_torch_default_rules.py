@@ -89,7 +89,7 @@ def test_few_bits_need_an_optimizer_that_treats_each_value_by_itself(me: Rank) -
     with slow_link(1.0, 12.0) as told:
         assert Script(me, Normalizing).train().choice in QUANTIZED
         assert Script(me, Whitening).train().choice == "host-fp16"
-    assert me.rank or "Whitening may magnify the error" in " ".join(told)
+    assert me.rank or "the step of Whitening mixes" in " ".join(told)
 
 
 @on_ranks([Job(2)])

@@ -33,7 +33,7 @@ def test_collectives_give_the_bits_of_the_wire(tmp_path):
     checked(tmp_path, 2, 1, *names, "one_full_gpu_takes_all_to_the_wire", HABITS[0])
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_three_nodes_change_between_collectives_and_the_wire(tmp_path):
     checked(tmp_path, 3, 1, "candidates_change", "empty_blocks_keep_the_wire", HABITS[1])
 
@@ -42,6 +42,6 @@ def test_nodes_of_two_ranks_reduce_scatter(tmp_path):
     checked(tmp_path, 4, 2, "nodes_reduce_scatter", "a_tensor_in_another_order_is_all_reduced")
 
 
-@pytest.mark.extended
+@pytest.mark.release
 def test_a_reduce_scatter_bears_the_habits_of_scripts(tmp_path):
     checked(tmp_path, 4, 2, *HABITS, "a_backward_that_raises_leaves_nothing_behind")

@@ -12,6 +12,7 @@ import torch
 from rank import Rank
 from ranks import Job, on_ranks
 from scripted import scripted
+from slow_link import slow_link
 from torch import nn
 from warned import warned
 
@@ -111,6 +112,33 @@ def test_drawn_jobs_end_with_horovods_loss(me: Rank) -> None:
 def test_further_drawn_jobs_end_with_horovods_loss(me: Rank) -> None:
     for seed in range(5, 40):
         compare_a_drawn_job(me, seed)
+
+
+@on_ranks([Job(2)])
+def test_a_job_that_plain_bits_would_harm_finds_the_normalized_ones(me: Rank) -> None:
+    """The link's time grows with the bytes of a harmed tensor."""
+    torch.manual_seed(0)
+    model = nn.Linear(256, 64, bias=False)
+    optimizer = torch.optim.Adam(model.parameters(), 1e-6)
+    sizes = torch.tensor([100.0] + [1.0] * 15).repeat(16)
+
+    def transfer(_):
+        chosen, model = optimizer.gossip._model.tuner, optimizer.gossip._model
+        if not chosen.error_check.exact:
+            return 12.0
+        return 12.0 * (1 + 32 / model.method.bits_per_value)
+
+    with slow_link(1.0, transfer):
+        hvd.DistributedOptimizer(optimizer, model.named_parameters())
+        torch.manual_seed(1 + me.rank)
+        for _ in range(40):
+            optimizer.zero_grad()
+            (
+                model(torch.randn(16, 256) * sizes) - 100 * torch.randn(16, 64)
+            ).square().mean().backward()
+            optimizer.step()
+    assert optimizer.gossip.choice.name == "normalized-4"
+    assert not optimizer.gossip._model.tuner.error_check.exact
 
 
 @on_ranks([Job(2)])

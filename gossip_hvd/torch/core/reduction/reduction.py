@@ -511,7 +511,9 @@ class NodeReduction:
         for member in misfits:
             prepared = [self._prepare(member, cast(Any, member[1].grad), may_halve=False)]
             handle = self._begin([(f"{member[0]}.exact", member[1])], prepared, ranks)
-            self._under_way.append(Launched(handle, [member], prepared))
+            self._under_way.append(launched := Launched(handle, [member], prepared))
+            if self._avoids_fusion:
+                self._wait(launched)
 
     def _report_end(self) -> None:
         seconds = self._host_wait.stop() if self._host else None
