@@ -88,7 +88,7 @@ class Program(Model):
         self.at_next_reduction, self.delegated = {}, False
         self._weight, self._broadcasts = SampleWeight(), Broadcasts()
         self.callbacks, self.host = Callbacks(), HostReduction()
-        self._compression = "none"
+        self._compression, self.unused = "none", SimpleNamespace(needs_exact=False)
         self.first_meeting, self.options = FirstMeeting(keeps=False), EngineOptions()
         terminator = SimpleNamespace(stepped=lambda: log.append("completed"))
         equal = {

@@ -298,7 +298,7 @@ def test_rounds_during_backward_are_observed_whole(tmp_path: Path, method: str) 
 
     early, blocking = traffic("backward"), traffic("blocking")
     assert early.keys() == blocking.keys()
-    assert all(early[key] - blocking[key] in (0, 40) for key in early), "a vote has 40 bytes"
+    assert all(early[key] - blocking[key] in (0, 48) for key in early), "a vote has 48 bytes"
 
 
 @pytest.mark.parametrize("drift", [0.0, 1.23456e-4])

@@ -55,6 +55,7 @@ void gossip_normalized_mean(NORMALIZED, const uint16_t *, uint8_t *, long, long,
 void gossip_normalized_into(NORMALIZED, const uint16_t *, const uint8_t *, long, long, const long *,
                             float *const *);
 void gossip_normalized_learn(NORMALIZED, uint16_t *, const uint8_t *, long, long, long);
+void gossip_depths(long, const float *, const uint16_t *, float, double *);
 int gossip_compact(const uint8_t *, uint8_t *, const uint8_t *, long, long, long, long);
 int gossip_expand(uint8_t *, const uint8_t *, const uint8_t *, long, long, long, long);
 void gossip_rotate(const float *, uint8_t *, const int64_t *, long, int, const float *,
@@ -220,6 +221,9 @@ static void normalized(Encode *encode, Decode *decode, int bits) {
     floats("normalized_into", bits, out, N);
     gossip_normalized_learn(encode, decode, bits, squares, message, N, 0, 1);
     bytes("normalized_learn", bits, squares, sizeof squares);
+    double sums[2] = {0};
+    gossip_depths(N, r, squares, 28, sums);
+    bytes("depths", bits, sums, sizeof sums);
 }
 
 static void ranges(void) {

@@ -206,7 +206,7 @@ def nodes_reduce_scatter() -> None:
         return run.train(range(4, 7))
 
     run = compared(script, {0: "allreduce", 2: "normalized-4"})
-    assert run.steps_with("reduce") == [1, 2, 3, 5, 6], run.calls
+    assert run.steps_with("reduce") == [0, 1, 2, 3, 5, 6], run.calls
     assert not run.calls[-1]["all_reduce"], run.calls
 
 

@@ -89,7 +89,7 @@ def test_skew_is_found_before_any_gossip(me: Rank) -> None:
 @on_ranks(GRAPH)
 def test_an_optimizer_that_overwrites_the_weights_keeps_the_all_reduce(me: Rank) -> None:
     with slow_link(*SLOW) as told:
-        assert Training(me, kind="Ftrl").train(2 * TRIAL + 1).is_equal_everywhere
+        assert Training(me, kind="Ftrl").train(3 * TRIAL + 1).is_equal_everywhere
     assert any("Ftrl would overwrite mixed weights" in line for line in told)
 
 
@@ -107,7 +107,7 @@ def test_a_tape_chooses_among_the_all_reduces(me: Rank) -> None:
         optimizer.apply_gradients(zip(gradients, model.trainable_variables, strict=True))
 
     with slow_link(*SLOW) as told:
-        for inputs in np.random.default_rng(me.rank).normal(size=(2 * TRIAL, ROWS, WIDTH)):
+        for inputs in np.random.default_rng(me.rank).normal(size=(3 * TRIAL, ROWS, WIDTH)):
             step(inputs.astype(np.float32))
     assert len(set(me.gather(model.get_weights()[0].tobytes()))) == 1
     assert any("levels=5" in line and "a gradient tape" in line for line in told)

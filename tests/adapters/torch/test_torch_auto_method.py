@@ -114,7 +114,7 @@ def test_skew_is_found_before_any_gossip_also_without_checks(me: Rank) -> None:
     for checks in ("on", "off"):
         environ = {"GOSSIP_HVD_METHOD": "auto", "GOSSIP_HVD_CHECKS": checks}
         with slow_link(*SLOW) as told, warned(me), mock.patch.dict(os.environ, environ):
-            run = Training(me, skew=1.0, method=None).train(2 * TRIAL)
+            run = Training(me, skew=1.0, method=None).train(3 * TRIAL)
         assert run.is_equal_everywhere
         assert run.gossip.method.name == "rounded_allreduce"
         assert sum("since the nodes' data differ" in line for line in told) == (me.rank == 0)
@@ -128,7 +128,7 @@ def test_rare_rows_keep_the_all_reduce(me: Rank) -> None:
     with slow_link(*SLOW) as told, warned(me):
         gossip = wrapped(model, optimizer, method="auto")
         torch.manual_seed(me.rank)
-        for _ in range(2 * TRIAL):
+        for _ in range(3 * TRIAL):
             optimizer.zero_grad()
             model(torch.randint(4000, (32,))).square().mean().backward()
             optimizer.step()
@@ -146,7 +146,7 @@ class WithCodes(torch.optim.SGD):
 @on_ranks([Job(2)])
 def test_a_state_without_a_mean_keeps_the_all_reduce(me: Rank) -> None:
     with slow_link(*SLOW) as told:
-        assert Training(me, make=WithCodes).train(2 * TRIAL).gossip.method.needs.replicated
+        assert Training(me, make=WithCodes).train(3 * TRIAL).gossip.method.needs.replicated
     assert any("the state 'codes' of WithCodes has no mean" in line for line in told)
 
 
@@ -214,7 +214,7 @@ class FromFirstWeights(torch.optim.SGD):
 @on_ranks([Job(2)])
 def test_an_optimizer_that_overwrites_the_weights_keeps_the_all_reduce(me: Rank) -> None:
     with slow_link(*SLOW) as told:
-        assert Training(me, make=FromFirstWeights).train(2 * TRIAL).is_equal_everywhere
+        assert Training(me, make=FromFirstWeights).train(3 * TRIAL).is_equal_everywhere
     assert any("FromFirstWeights would overwrite mixed weights" in line for line in told), told
 
 
