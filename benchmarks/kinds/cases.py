@@ -10,7 +10,8 @@ from benchmarks.race.saving import RESULTS
 
 SAVED = RESULTS / "kinds" / "runs.jsonl"
 
-FIRST_SEED, FIRST_SEED_OF_GOSSIP = 11, 1
+FIRST_SEED, OTHER_FIRST_SEED = 11, 1
+"""The first is that of the default on ``NODES``."""
 
 SEEDS = 3
 MORE_SEEDS = {"fit": 8, "autoencoder": 8}
@@ -77,7 +78,7 @@ def by_seed(
     entrant: str, kind: str, steps: int, nodes: int = NODES, beside: str = ""
 ) -> list[Case]:
     """Return the simulated whole runs; Horovod's have the seeds of the entrant ``beside`` it."""
-    first = FIRST_SEED_OF_GOSSIP if GOSSIP in (entrant, beside) else FIRST_SEED
+    first = OTHER_FIRST_SEED if GOSSIP in (entrant, beside) or nodes != NODES else FIRST_SEED
     seeds = MORE_SEEDS.get(kind, SEEDS) if (steps, nodes) == (SHORT, NODES) else SEEDS
     return [Case(entrant, first + i, steps, ranks=nodes, task=kind) for i in range(seeds)]
 
@@ -90,7 +91,7 @@ def simulated_cases(kind: str) -> list[Case]:
             runs = [(entrant, steps) for steps in LIMITS for entrant in (HOROVOD, ours)]
             runs += [(HOROVOD, SHORTER)] * (ours == GOSSIP)
             cases += [one for who, steps in runs for one in by_seed(who, kind, steps, nodes, ours)]
-    return cases
+    return [*dict.fromkeys(cases)]
 
 
 def stored_kinds(runs: Runs) -> list[str]:
