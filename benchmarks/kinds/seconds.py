@@ -32,10 +32,10 @@ def choices_by_step(run: Run) -> list[str]:
 def later_entrants(simulated: Run) -> list[str]:
     """Return for each step after the first ones the entrant whose time it takes.
 
-    A job without a quantized all-reduce takes Horovod's in fp16.
+    A job without a quantized all-reduce goes on as its timed run has ended.
     """
     choices = choices_by_step(simulated)[FIRST_STEPS - LAG : -LAG]
-    return [choice if choice in ALL_REDUCES else HOROVOD_FP16 for choice in choices]
+    return [choice if choice in ALL_REDUCES else DEFAULT for choice in choices]
 
 
 def timed_cases(runs: Runs, kind: str) -> list[Case]:
