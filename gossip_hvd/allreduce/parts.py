@@ -8,15 +8,18 @@ such tensors are averaged exactly.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container
 from dataclasses import dataclass
 from enum import IntEnum
 from typing import NamedTuple
 
-from gossip_hvd.buffer.exact_tensors import is_vector_or_small
 from gossip_hvd.buffer.layout import Chunk, Field, Layout
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.compression.codec import Codec, Plain
+
+SMALL_TENSOR, LONGEST_VECTOR = 1 << 8, 1 << 16
+"""The most values of any tensor, and of a vector, that is never quantized."""
 
 
 class Sum(IntEnum):
@@ -111,6 +114,10 @@ class Part:
 def travels_exactly(field: Field) -> bool:
     """Return whether a tensor is never quantized.
 
+    Biases, gains and a few coefficients would save little, and their values often differ in size.
     A field without a shape is a scalar, or a flat array that stands for many tensors.
     """
-    return is_vector_or_small(field.shape) if field.shape else field.size == 1
+    if not field.shape:
+        return field.size == 1
+    size = math.prod(field.shape)
+    return size <= (LONGEST_VECTOR if size in field.shape else SMALL_TENSOR)

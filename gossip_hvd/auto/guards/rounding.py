@@ -48,23 +48,23 @@ class RoundingGuard(ErrorCheck):
         self._noises.append(verdict.noise)
         if self._evidence and fmean(self._noises) >= ENOUGH_NOISE:
             self._evidence.allow(FIVE_LEVELS)
-        lasting = np.min([one.harms for one in self._latest], axis=0) * (
-            len(self._latest) == IN_A_ROW
-        )
-        worst, codec = int(lasting.argmax()), buckets.codecs[0]
+        if len(self._latest) < IN_A_ROW:
+            return
+        harms = np.min([one.harms for one in self._latest], axis=0)
+        worst, codec = int(harms.argmax()), buckets.codecs[0]
         name = buckets.layout.fields[worst].name
         assert codec is not None
-        if self._evidence and lasting[worst] > 1:
-            more = f" and {others} more" if (others := np.count_nonzero(lasting > 1) - 1) else ""
+        if self._evidence and harms[worst] > 1:
+            more = f" and {others} more" if (others := np.count_nonzero(harms > 1) - 1) else ""
             text = f"few bits would harm the gradient of {name!r}{more}, which stays exact."
             messages.inform(self._topic, text, where="rank_0", once=True)
-        elif not self._evidence and lasting[worst] > ALARMING:
+        elif not self._evidence and harms[worst] > ALARMING:
             can_normalize = not (self.is_linear or isinstance(codec, Normalized))
             remedy = "Raise bits" + ", or add normalize=True to recipe='accurate'" * can_normalize
             messages.warn(
                 self._topic,
                 f"the quantized all-reduce is too coarse for this model: the error in the gradient "
-                f"of {name!r} is {lasting[worst]:.0f} times its limit, so the model will probably "
+                f"of {name!r} is {harms[worst]:.0f} times its limit, so the model will probably "
                 f"end less accurate than with Horovod. {remedy}. A job without a method takes as "
                 "many bits as each tensor needs.",
                 where="job",
