@@ -16,7 +16,7 @@ import numpy as np
 import tensorflow as tf
 
 from gossip_hvd.adapter.effects import is_own_compressor
-from gossip_hvd.adapter.fp16_range import leaves_fp16
+from gossip_hvd.adapter.fp16_range import least_peak, leaves_fp16
 from gossip_hvd.adapter.variables.framework import NodeAverage
 from gossip_hvd.adapter.variables.host_routes import EXACT, FP16, HostRoutes, routed
 from gossip_hvd.adapter.variables.packing import unpacked
@@ -29,6 +29,9 @@ from gossip_hvd.tensorflow.step_start import ask_at_start
 
 REDUCIBLE = (tf.float16, tf.float32, tf.float64)
 """The dtypes of gradients that Horovod can average."""
+
+LOOKED_AT = 1024
+"""The values of a mean among which a large one is sought, before all gradients are read."""
 
 
 def average_gradients(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
@@ -70,6 +73,21 @@ def _outside_fp16(gradients: Sequence[Any], how: NodeAverage, name: str) -> Any:
     return horovod.allreduce(flags, name=f"{name}_range", **arguments) > 0
 
 
+def _show_range_of_fp16(means: Sequence[Any], tensors: Sequence[Any], how: NodeAverage) -> Any:
+    """Return whether means in fp16 are finite, and each of their tensors has a large enough value.
+
+    That takes one pass and no message. All ranks have the same means, and so the same answer.
+    """
+    total = tf.add_n([tf.reduce_sum(tf.cast(_wide(one), tf.float32)) for one in means])
+    spread = [
+        tf.reshape(_wide(one), [-1])[:: (one.shape.num_elements() or 0) // LOOKED_AT | 1]
+        for one in tensors
+    ]
+    peaks = tf.stack([tf.reduce_max(tf.abs(tf.cast(one, tf.float32))) for one in spread])
+    least = least_peak(how.process_set.size(), how.predivide) * abs(how.factor)
+    return tf.math.is_finite(total) & (tf.reduce_min(peaks) >= least)
+
+
 def _average_by_route(gradients: Sequence[Any], how: NodeAverage, routes: HostRoutes) -> list[Any]:
     """Trace all routes, of which each run takes one; no bundle waits for another's gradients."""
     route = tf.cast(ask_at_start(routes.key, routes.choose), tf.int32)
@@ -91,16 +109,20 @@ def _average_by_route(gradients: Sequence[Any], how: NodeAverage, routes: HostRo
         is_dense = not isinstance(gradients[bundle[0]], tf.IndexedSlices)
         if halved.exact is None or halved.process_set is None or not is_dense:
             return average(bundle, halved, factor)
-        tensors = unpacked({how.fields[i]: gradients[i] for i in bundle}, how.packs).values()
-        misfits = _outside_fp16([*tensors], halved, f"{halved.prefix}_{how.names[bundle[0]]}")
-        with tf.control_dependencies([misfits] if how.in_order else []):
-            means = average(bundle, halved, factor)
+        means = average(bundle, halved, factor)
 
-        def exactly() -> list[Any]:
-            with tf.control_dependencies(means):
-                return list(not_inlined(partial(average, bundle, *branches[EXACT]))())
+        def by_tensor(some: Sequence[Any]) -> list[Any]:
+            fields = (how.fields[i] for i in bundle)
+            return [*unpacked(dict(zip(fields, some, strict=True)), how.packs).values()]
 
-        return [*tf.nest.flatten(tf.cond(tf.reduce_any(misfits), exactly, lambda: means))]
+        def checked() -> list[Any]:
+            own, name = [gradients[i] for i in bundle], f"{halved.prefix}_{how.names[bundle[0]]}"
+            is_outside = tf.reduce_any(_outside_fp16(by_tensor(own), halved, name))
+            exactly = partial(average, bundle, *branches[EXACT])
+            return [*tf.nest.flatten(tf.cond(is_outside, exactly, lambda: means))]
+
+        fits = _show_range_of_fp16(means, by_tensor(means), halved)
+        return [*tf.nest.flatten(tf.cond(fits, lambda: means, lambda: not_inlined(checked)()))]
 
     result, before = list(gradients), list[Any]()
     for bundle in _bundles(gradients, how):
