@@ -7,12 +7,14 @@ sends and receives the part's messages. A bucket is a run of parts that a GPU ha
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Collection, Iterable, Mapping
 from functools import cached_property
-from itertools import accumulate, chain
+from itertools import accumulate, chain, pairwise
+from operator import mul
 from typing import NamedTuple
 
-from gossip_hvd.allreduce.parts import Part
+from gossip_hvd.allreduce.parts import Part, travels_exactly
 from gossip_hvd.buffer.layout import ALIGN, LARGE, Chunk, ChunkGrid, Layout, owner
 from gossip_hvd.compression.codec import Codec
 from gossip_hvd.topology.nodes import Cluster
@@ -24,6 +26,9 @@ part costs time in Python, and the mean of a large one leaves late."""
 LARGE_IF_QUANTIZED = 1 << 20
 """Bytes from which a tensor has quantized parts of its own. Exact ones are cut at smaller tensors
 too, since a message that lies in one tensor is sent without a copy."""
+
+EXACT_OVER_QUANTIZED = 13
+"""A value that travels exactly takes at most so many times the bytes of one in five levels."""
 
 BUCKET = 32 << 20
 """The most bytes of gradients in a bucket, unless it is one larger part."""
@@ -39,7 +44,27 @@ def cut_into_parts(
 ) -> ChunkGrid:
     """Return the parts' addresses; ``ranges`` has ``Layout.ranges`` of each size of a node."""
     large, largest = LARGE_IF_QUANTIZED if quantized else LARGE, part_bytes(layout)
-    return layout.part_grid(nodes, ranges, large, largest, largest, quantized=quantized)
+    edges = _edges_of_equal_messages(layout, nodes) if quantized else ()
+    return layout.part_grid(
+        nodes, ranges, large, largest, largest, quantized=quantized, edges=edges
+    )
+
+
+def _edges_of_equal_messages(layout: Layout, parts: int) -> list[int]:
+    """Return the cuts at which quantized parts take about equally many bytes on the wire.
+
+    The owner of a part receives and sends it once for each other node. So in a small model, the
+    link of the node that owns the vectors would decide the time of a step.
+    """
+    factors = [EXACT_OVER_QUANTIZED if travels_exactly(one) else 1 for one in layout.fields]
+    sizes = [stop - start for start, stop in pairwise([*layout.offsets, layout.nbytes])]
+    before = [*accumulate(map(mul, factors, sizes), initial=0)]
+    edges = []
+    for load in (i * before[-1] // parts for i in range(parts if before[-1] else 0)):
+        field = bisect_right(before, load) - 1
+        address = layout.offsets[field] + (load - before[field]) // factors[field]
+        edges.append(address // ALIGN * ALIGN)
+    return [*edges, layout.nbytes]
 
 
 class Cycle(NamedTuple):

@@ -339,6 +339,7 @@ class Layout:
         stripe: int | None = None,
         *,
         quantized: bool = False,
+        edges: Sequence[int] = (),
     ) -> ChunkGrid:
         """The chunks of ``parts`` equal parts; part j is spread evenly over all shards.
 
@@ -351,12 +352,16 @@ class Layout:
 
         If they are ``quantized``, small fields such as biases join the chunk before them. That
         saves a message each, and costs no copy, since the chunk is encoded anyway.
+
+        ``edges`` take the place of equal cuts if each part is one range, in nodes of one rank.
         """
         sizes = set(node_sizes)
         pieces = parts * max(sizes, default=1)
         is_striped = parts > 2 or quantized  # Collectives need each owner in each bucket.
         each = max(1, -(-self.nbytes // (pieces * stripe))) if stripe and is_striped else 1
-        spans = [Span(a, b) for a, b in pairwise(even_cuts(self.nbytes, pieces * each))]
+        if len(edges) != pieces * each + 1:
+            edges = even_cuts(self.nbytes, pieces * each)
+        spans = [Span(a, b) for a, b in pairwise(edges)]
         grid = self._grid(spans, sizes, LARGEST_MESSAGE, self._grains(large))
         # Alignment may make a stripe a little longer.
         cut = list(self._cut(grid.chunks, largest + ALIGN * (each > 1)))

@@ -9,8 +9,9 @@ import numpy as np
 import pytest
 from golden_runs import noise
 
-from gossip_hvd.allreduce.buckets import cut_into_parts
+from gossip_hvd.allreduce.buckets import Buckets, cut_into_parts
 from gossip_hvd.buffer.layout import Field, Layout
+from gossip_hvd.compression.codec import CODECS
 from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.simulate import Simulation, VectorSimulation
@@ -53,6 +54,19 @@ def test_biases_share_the_quantized_messages_of_their_matrices():
     exact, quantized = (cut_into_parts(layout, 2, [1], quantized=one) for one in (False, True))
     assert min(chunk.nbytes for chunk in exact.chunks) == 64
     assert min(chunk.nbytes for chunk in quantized.chunks) > 1 << 16
+
+
+@pytest.mark.parametrize("codec", ["five_levels", "scaled4"])
+@pytest.mark.parametrize("nodes", [2, 3, 8])
+def test_the_owner_of_the_vectors_of_a_small_model_gets_no_more_bytes(codec, nodes):
+    shapes = (256, 64), (256, 128), (512,), (512,), (10, 128), (10,)
+    layout = Layout.blocks([Field("", "float32", int(np.prod(s)), 4, shape=s) for s in shapes])
+    buckets = Buckets(layout, Cluster.grouped(nodes, 1), 0, {1: 1}, (CODECS[codec],) * 2)
+    loads = Counter()
+    for part in buckets.terms:
+        loads[part.chunk.unit] += part.nbytes
+    assert sum(part.chunk.nbytes for part in buckets.terms) == layout.nbytes
+    assert max(loads.values()) < 1.1 * loads.total() / nodes
 
 
 @pytest.mark.parametrize(("nodes", "ranks"), [(3, 1), (4, 2), (5, 1)])

@@ -17,6 +17,7 @@ import reference_rounded
 from reference import Dense
 from repeats import in_turn
 
+from gossip_hvd.allreduce.buckets import cut_into_parts
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.methods import (
     METHODS,
@@ -121,15 +122,19 @@ def two_graphs(X: Any, **more: Any) -> Dense:
     return reference.Gossip(X, SEGMENT_OF, mixing=mixing, **more)
 
 
+def quantized_parts(nodes: int) -> Any:
+    return cut_into_parts(LAYOUT, nodes, SIZES[nodes], quantized=True).chunks
+
+
 def exact_columns(nodes: int) -> list[int]:
     """Those of the last field, a scalar; with its padding, if it is all that a part holds."""
-    is_alone = LAYOUT.part_grid(nodes, SIZES[nodes]).chunks[-1].start == LAYOUT.offsets[-1]
+    is_alone = quantized_parts(nodes)[-1].start == LAYOUT.offsets[-1]
     first = LAYOUT.offsets[-1] // 8
     return [*range(first, LAYOUT.nbytes // 8 if is_alone else first + 1)]
 
 
 def rounded_mean(X: Any, **more: Any) -> Dense:
-    cells = LAYOUT.part_grid(len(X), SIZES[len(X)]).chunks
+    cells = quantized_parts(len(X))
     owners = [cell.unit for cell in cells for _ in range(cell.nbytes // 8)]
     return reference_rounded.RoundedAllReduce(
         X, SEGMENT_OF, seed=SEED, owners=owners, exact=exact_columns(len(X)), **more
@@ -140,7 +145,7 @@ def rotated_mean(X: Any, **more: Any) -> Dense:
     tensors = [(at, at + f.nbytes) for at, f in zip(LAYOUT.offsets, LAYOUT.fields, strict=True)]
     pieces = [
         (cell.unit, max(start, cell.start) // 8, min(stop, cell.stop) // 8)
-        for cell in LAYOUT.part_grid(len(X), SIZES[len(X)]).chunks
+        for cell in quantized_parts(len(X))
         for start, stop in tensors
         if start < cell.stop and cell.start < stop
     ]
