@@ -15,15 +15,15 @@ from gossip_hvd.allreduce.parts import Part, Sum, travels_exactly
 from gossip_hvd.allreduce.reducer import AllReducer
 from gossip_hvd.auto.candidates import (
     ALL_REDUCES,
+    BF16,
     EXACT,
-    HOST_FP16,
     ruled_out_by_default,
 )
 from gossip_hvd.auto.evidence import EvidenceRecord
 from gossip_hvd.auto.guards.rounding import RoundingGuard
 from gossip_hvd.buffer.layout import Chunk, Field, Layout
 from gossip_hvd.buffer.memory import PlainMemory
-from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.compression.codec import Side, key_of
 from gossip_hvd.compression.normalized import Normalized
 from gossip_hvd.methods import RoundedAllReduce
@@ -33,7 +33,7 @@ from gossip_hvd.topology.nodes import Cluster
 QUANTIZED = {
     name: row.method
     for name, row in ALL_REDUCES.items()
-    if isinstance(row.method, RoundedAllReduce)
+    if isinstance(row.method, RoundedAllReduce) and name != BF16
 }
 
 EXACT_STEPS = 4
@@ -47,8 +47,8 @@ class Averaging:
         parameters: of the model, which all nodes share.
         nodes: their number.
         is_linear: whether the optimizer is SGD.
-        fixed: a key of ``ALL_REDUCES``, or ``HOST_FP16``; no tensor then gets more bits. By default
-            it sends as few bytes as the check allows, as a job does on a slow link.
+        fixed: a key of ``ALL_REDUCES``; no tensor then gets more bits. By default it sends
+            as few bytes as the check allows, as a job does on a slow link.
 
     Attributes:
         choices: the all-reduce of each step so far.
@@ -105,8 +105,9 @@ class Averaging:
         if name in QUANTIZED:
             mean = self._checked(name, step)
         else:
-            dtype = np.dtype(np.float16 if name == HOST_FP16 else np.float32)
-            mean = self._gradients.astype(dtype).mean(axis=0).astype(np.float32)
+            dtype = dtype_of("bfloat16" if name == BF16 else "float32")
+            terms = self._gradients.astype(dtype).astype(np.float32, copy=False)
+            mean = terms.mean(axis=0).astype(dtype).astype(np.float32)
             self.bits.append(8.0 * dtype.itemsize)
         for place, p in zip(self._places, self._parameters, strict=True):
             p.grad = torch.from_numpy(mean[place]).view_as(p)

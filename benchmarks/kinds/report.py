@@ -30,7 +30,7 @@ from tools.tables import Tables, markdown
 
 IN_WORDS = {
     "allreduce": "no quantization",
-    "host-fp16": "fp16",
+    "bf16": "bfloat16",
     "accurate": "7 bits",
     "accurate-4": "4 bits",
     "normalized-4": "4 bits, normalized",

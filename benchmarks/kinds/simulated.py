@@ -14,7 +14,7 @@ from benchmarks.kinds.cases import GOSSIP
 from benchmarks.kinds.jobs import JOBS, Batch, Job
 from benchmarks.papers.cases import Case, Run
 from benchmarks.papers.entrants import DEFAULT
-from gossip_hvd.auto.candidates import HOST_FP16
+from gossip_hvd.auto.candidates import BF16
 from gossip_hvd.auto.steps_needed import DRIFT_CORRECTION_PAYS
 from gossip_hvd.buffer.blocks import BLOCKS
 from gossip_hvd.buffer.mixing import Array
@@ -108,7 +108,7 @@ def _rate(job: Job, case: Case, step: int) -> float:
 def _all_reduce(nodes: Nodes, case: Case) -> Run:
     job, optimizer = nodes.job, nodes.job.optimizer()
     is_linear = isinstance(optimizer, torch.optim.SGD)
-    fixed = HOST_FP16 if job.mixes_values else ""
+    fixed = BF16 if job.mixes_values else ""
     averaging = Averaging([*job.parameters()], case.ranks, is_linear=is_linear, fixed=fixed)
     for step in range(case.steps):
         optimizer.param_groups[0]["lr"] = _rate(job, case, step)

@@ -80,12 +80,13 @@ AUTO_METHOD = '`method="auto"`'
 DEFAULT = "the default"
 
 ALL_REDUCES = {
+    "bf16": Entrant(OURS, {"recipe": "accurate", "bits": 16}),
     "accurate": Entrant(OURS, {"recipe": "accurate"}),
     "accurate-4": Entrant(OURS, {"recipe": "accurate", "bits": 4}),
     "normalized-4": Entrant(OURS, {"recipe": "accurate", "bits": 4, "normalize": True}),
     "five-levels": Entrant(OURS, {"recipe": "accurate", "levels": 5}),
 }
-"""The quantized ones among which the default chooses, by the names that the library gives them."""
+"""The rounding ones among which the default chooses, by the names that the library gives them."""
 
 POWERSGD = {f"PowerSGD, rank {rank}": Entrant(DDP, {"rank": rank}) for rank in (2, 4, 8)}
 

@@ -93,7 +93,7 @@ wire_dtype: quantization of the weights that gossip sends: ``"int8"``, ``"int6"`
     ``"int4"``, ``"bfloat16"``, ``"float16"``, or ``"auto"`` to measure and choose. By
     default they travel as they are. The mean over nodes stays exact. An optimizer's state
     that the method sends gets 16 bits, or the second width of ``"int4+int8"``.
-bits: bit width of a quantized all-reduce, such as ``recipe="accurate"``: 2 to 8.
+bits: bit width of a quantized all-reduce, such as ``recipe="accurate"``: 2 to 8, or 16.
 staleness: with ``timing="delayed"``, how many steps an exchange may be late before a step
     waits for it; by default 0. It helps against stragglers, and nodes mix more slowly.
 nan_policy: for a NaN or an infinity in a node's weights: ``"raise"`` (the default) ends

@@ -5,7 +5,7 @@ has four blocks; with five levels it is a record, and the fourth is unused. The 
 block of 16 values. Triton gives four threads to a row of this shape. With one axis for a block it
 would give each value a thread, and need three times the instructions.
 
-``CODEC`` is the number of bits of ``Scaled``, or one of the three constants below. Values are
+``CODEC`` is the number of bits of ``Scaled``, or one of the four constants below. Values are
 divided by ``div_rn``, since ``/`` is not exact on a GPU. Magnitudes are compared as integers, since
 the maximum of floats drops NaN. bfloat16 is rounded with integers, since Triton's interpreter
 truncates it.
@@ -16,7 +16,7 @@ import triton.language as tl
 
 from gossip_hvd.compression import five_levels, normalized, scaled
 
-EXACT, FIVE_LEVELS, HALVES = tl.constexpr(0), tl.constexpr(1), tl.constexpr(16)
+EXACT, FIVE_LEVELS, FLOAT16, BFLOAT16 = map(tl.constexpr, (0, 1, 16, 17))
 
 INFINITE, NAN = tl.constexpr(0x7F800000), tl.constexpr(0x7FC00000)
 NOT_FINITE = tl.constexpr(scaled.NOT_FINITE)
@@ -88,9 +88,10 @@ def store_floats(address, index, x, mask, DTYPE: tl.constexpr):
 @triton.jit
 def write(message, tile, x, units, key, CODEC: tl.constexpr):
     """Write a tile's share of a message, and return the values that a receiver will read."""
-    if CODEC == HALVES:
-        x = rounded(x, tl.float16)
-        store_floats(message + 2 * tile.start, tile.index, x, tile.inside, tl.float16)
+    if CODEC >= FLOAT16:
+        half: tl.constexpr = tl.float16 if CODEC == FLOAT16 else tl.bfloat16
+        x = rounded(x, half)
+        store_floats(message + 2 * tile.start, tile.index, x, tile.inside, half)
     else:
         if units is not None:
             x = tl.div_rn(x, units)
@@ -106,8 +107,9 @@ def write(message, tile, x, units, key, CODEC: tl.constexpr):
 @triton.jit
 def read(message, tile, units, CODEC: tl.constexpr):
     """Return a tile's values in a message."""
-    if CODEC == HALVES:
-        x = load_floats(message + 2 * tile.start, tile.index, tile.inside, tl.float16)
+    if CODEC >= FLOAT16:
+        half: tl.constexpr = tl.float16 if CODEC == FLOAT16 else tl.bfloat16
+        x = load_floats(message + 2 * tile.start, tile.index, tile.inside, half)
     elif CODEC == FIVE_LEVELS:
         x = _read_levels(message, tile)
     else:

@@ -20,7 +20,7 @@ import triton.language as tl
 from gossip_hvd.allreduce.kernel_codecs import (
     EXACT,
     FIVE_LEVELS,
-    HALVES,
+    FLOAT16,
     depths,
     learned,
     load_floats,
@@ -175,7 +175,7 @@ def encode(
     _measure(sums, pieces, tile, x, PEAK)
     if tile.message >= 0:
         error = _send(messages + tile.message, tile, x, units, key, DTYPE, CODEC)
-        if CODEC != EXACT and CODEC != HALVES and (measures != 0) & tile.is_coded:
+        if CODEC != EXACT and CODEC < FLOAT16 and (measures != 0) & tile.is_coded:
             _measure(sums, pieces, tile, error * error, ERROR)
             _measure(sums, pieces, tile, (magnitude(x) != 0).to(tl.float32), NONZERO)
             _measure(sums, pieces, tile, depths(x, units, CODEC), DEPTH)
@@ -201,7 +201,7 @@ def average(
         total *= tl.div_rn(1.0, nodes.to(tl.float32)).to(tl.float64)
     mean = rounded(total, DTYPE)
     error = _send(messages + tile.message, tile, mean, units, key, DTYPE, CODEC)
-    if CODEC != EXACT and CODEC != HALVES and (measures != 0) & tile.is_coded:
+    if CODEC != EXACT and CODEC < FLOAT16 and (measures != 0) & tile.is_coded:
         _measure(sums, pieces, tile, mean * mean, SQUARES)
         _measure(sums, pieces, tile, error * error, ERROR_OF_MEAN)
         noise = (own - mean) * (own - mean)

@@ -34,7 +34,7 @@ ROWS, WARPS = 32, 4
 
 EXACT: int = kernel_codecs.EXACT.value
 FIVE_LEVELS: int = kernel_codecs.FIVE_LEVELS.value
-HALVES: int = kernel_codecs.HALVES.value
+HALVES = {"float16": kernel_codecs.FLOAT16.value, "bfloat16": kernel_codecs.BFLOAT16.value}
 
 
 def supports(parts: Sequence[Part]) -> bool:
@@ -52,7 +52,7 @@ def _codec_of(part: Part) -> int | None:
     if not part.is_quantized:
         if codec.dtype == dtype_of(part.chunk.dtype):
             return EXACT
-        return HALVES if isinstance(codec, Halves) and codec.dtype == np.float16 else None
+        return HALVES[f"{codec.dtype}"] if isinstance(codec, Halves) else None
     inner = codec.inner if isinstance(codec, Normalized) else codec
     if isinstance(inner, FiveLevels):
         return FIVE_LEVELS

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from gossip_hvd.allreduce.parts import travels_exactly
-from gossip_hvd.auto.choices import CHOICES, ONE_SEGMENT
+from gossip_hvd.auto.choices import BFLOAT16, CHOICES, ONE_SEGMENT
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.methods.contract import Method
@@ -14,16 +14,18 @@ from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.methods.plan import BACKWARD, BLOCKING, DELAYED, WEIGHTS, of_method
 from gossip_hvd.methods.recipes import AUTO
 
-ALL_REDUCES = {row.name: row for row in CHOICES if row.method.needs.replicated}
-"""The rows of the table of choices that average gradients, by name; the exact one is first."""
+_EXACT, *_QUANTIZED = (row for row in CHOICES if row.method.needs.replicated)
+ALL_REDUCES = {row.name: row for row in (_EXACT, BFLOAT16, *_QUANTIZED)}
+"""The rows of the table of choices that average gradients, by name, from the most bits down."""
 
-HOST, HOST_FP16, EXACT, FIVE_LEVELS = "host", "host-fp16", "allreduce", "five-levels"
+HOST, HOST_FP16, EXACT, BF16 = "host", "host-fp16", "allreduce", BFLOAT16.name
+SEVEN_BITS, FIVE_LEVELS = "accurate", "five-levels"
 HOST_ALL_REDUCES = {HOST: HostAllReduce(), HOST_FP16: HostAllReduce(fp16=True)}
 
 LOSSY = frozenset({HOST_FP16, *ALL_REDUCES} - {EXACT})
 """The all-reduces that round gradients."""
 
-QUANTIZED = LOSSY - {HOST_FP16}
+QUANTIZED = LOSSY - {HOST_FP16, BF16}
 """Those that do so to 8 bits or fewer."""
 
 STUDIED_NODES = {"accurate-4": range(17), "normalized-4": range(17), FIVE_LEVELS: range(4, 17)}
@@ -39,7 +41,7 @@ def ruled_out_by_default(nodes: int) -> frozenset[str]:
 def rounding_float64(layout: Layout) -> frozenset[str]:
     """Return the all-reduces that may round some gradient in float64 of this model."""
     fields = [field for field in layout.fields if field.dtype == "float64"]
-    if all(map(travels_exactly, fields)):  # A quantized all-reduce sends these exactly.
+    if all(map(travels_exactly, fields)):  # Our all-reduces send these exactly.
         return frozenset([HOST_FP16] if fields else [])
     return LOSSY
 
@@ -98,7 +100,7 @@ class ExchangeConfig(NamedTuple):
 
     @property
     def is_quantized(self) -> bool:
-        """Whether values travel in 8 bits or fewer."""
+        """Whether one of our all-reduces rounds the values, or gossip sends 8 bits or fewer."""
         if all_reduce := self.all_reduce:
             return all_reduce.needs.quantized
         return self.weights_dtype in WIDTHS
@@ -154,9 +156,9 @@ def candidates(
     """
     if asked.method == AUTO:
         timing = BLOCKING if asked.timing == BLOCKING else BACKWARD
-        exact, *quantized = ALL_REDUCES
+        exact, *rounded = ALL_REDUCES
         in_fp16 = [HOST_FP16] if host and host.offers_fp16 else []
-        names = [HOST, exact, *in_fp16, *quantized] if host else [exact, *quantized]
+        names = [HOST, exact, *in_fp16, *rounded] if host else [exact, *rounded]
         all_reduces = (ExchangeConfig(timing, None, method=name) for name in names)
         return (*all_reduces, *candidates(asked._replace(method=None), method, nodes))
     given = {name: value for name, value in asked._asdict().items() if value != AUTO}

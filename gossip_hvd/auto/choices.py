@@ -242,6 +242,13 @@ CHOICES = (
     ),
 )
 
+BFLOAT16 = Choice(
+    "bf16",
+    "The optimizer magnifies the error of fewer bits",
+    {"recipe": "accurate", "bits": 16},
+    EXACT,
+)
+
 NODE_LOSS = Choice(
     "node-loss",
     "Nodes get lost (fault tolerance): add to any row",

@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
-from gossip_hvd.auto.candidates import EXACT, ExchangeConfig
+from gossip_hvd.auto.candidates import BF16, EXACT, SEVEN_BITS, ExchangeConfig
 from gossip_hvd.auto.evidence import Evidence
 from gossip_hvd.auto.probing import rounds_between_probes
 from gossip_hvd.auto.rule import BRIEF, TOLERANCE, is_notable, select
@@ -290,6 +290,8 @@ def _obey_evidence(state: PolicyState, review: Review, estimates: Estimates) -> 
 def _is_allowed(config: ExchangeConfig, review: Review) -> bool:
     if review.job.chooses_method and config.is_gossip:
         return not review.evidence.forbids_gossip
+    if config.method == BF16 and SEVEN_BITS not in review.evidence.ruled_out:
+        return False  # Seven bits give the same model, and would follow in the next trial.
     return config.method not in review.evidence.ruled_out | review.evidence.unproven
 
 

@@ -1,4 +1,4 @@
-"""Floats of 16 bits: for gossip, and for an all-reduce under Horovod's ``Compression.fp16``."""
+"""Floats of 16 bits: for gossip, and for an all-reduce with ``Compression.fp16`` or ``bits=16``."""
 
 from __future__ import annotations
 
@@ -37,4 +37,13 @@ class Halves(Plain):
             out.view(self.dtype)[...] = values
 
 
-CODECS.update(bfloat16=Floats("bfloat16"), float16=Floats("float16"), half=Halves("float16"))
+class WideHalves(Halves):
+    """Rounds float32 to bfloat16, which has the same range, so no gradient needs a check."""
+
+    def fitted(self, chunks: Sequence[Chunk], layout: Layout | None = None) -> Codec:
+        """Other dtypes are sent as they are."""
+        return self if chunks[0].dtype == "float32" else Plain(chunks[0].dtype)
+
+
+CODECS.update(bfloat16=Floats("bfloat16"), float16=Floats("float16"))
+CODECS.update(half=Halves("float16"), wide_half=WideHalves("bfloat16"))

@@ -32,7 +32,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.allreduce import AllReduce
 from gossip_hvd.methods.contract import Method, State
 from gossip_hvd.methods.needs import Needs
-from gossip_hvd.methods.plan import Round
+from gossip_hvd.methods.plan import HALF, Round
 from gossip_hvd.methods.registry import registered
 
 _NEEDS = replace(AllReduce().needs, averages=(), quantized=True)
@@ -47,7 +47,8 @@ class RoundedAllReduce(AllReduce):
     ``"quantized_allreduce"`` is another name for it.
 
     Attributes:
-        bits: of each value on the wire, from 2 to 8.
+        bits: of each value on the wire, from 2 to 8; or 16 for the nearest bfloat16, which has the
+            range of float32.
         normalize: whether each value is divided by its running RMS first, so that small values do
             not drown beside large ones. That takes two bytes of memory for each weight.
         levels: 5 for five normalized levels in place of ``bits``: 2.83 bits with their scales.
@@ -101,8 +102,10 @@ class RoundedAllReduce(AllReduce):
         super().require_timing(timing)
 
     def start(self, nodes: int, segments: int, seed: int) -> State:
-        if self.bits not in range(2, 9):
-            raise ConfigError(f"{self}: expected a whole number of bits from 2 to 8.")
+        is_plain = self.name == RoundedAllReduce.name and not self.normalize
+        if self.bits not in range(2, 9) and not (is_plain and self.bits == HALF):
+            or_half = ", or 16" * is_plain
+            raise ConfigError(f"{self}: expected a whole number of bits from 2 to 8{or_half}.")
         if not isinstance(self.normalize, bool):
             raise ConfigError(f"normalize={self.normalize!r}: expected True or False.")
         if self.levels not in (None, 5):
@@ -127,6 +130,8 @@ class RoundedAllReduce(AllReduce):
     def plan(self, state: State, number: int, me: int) -> Round:
         exact = super().plan(state, number, me)
         bits, codec = int(self.bits), f"normalized{int(self.bits)}" if self.normalize else None
+        if bits == HALF:
+            codec = "wide_half"
         if self.levels:
             bits, codec = CODECS["five_levels"].bits, "five_levels"
         stages = (replace(stage, bits=bits, codec=codec) for stage in exact.stages)

@@ -28,10 +28,12 @@ if has("triton", "3.6"):
     from gossip_hvd.allreduce.self_test import Sample, first_difference
 
 QUANTIZED = [f"{kind}{bits}" for kind in ("scaled", "normalized") for bits in range(2, 9)]
-NAMES, DTYPES = ["exact", "half", "five_levels", *QUANTIZED], ("float32", "bfloat16", "float16")
+NAMES = ["exact", "half", "wide_half", "five_levels", *QUANTIZED]
+DTYPES = "float32", "bfloat16", "float16"
 COVERING = [
     (75, "five_levels", "float16"),
     (75, "half", "float32"),
+    (75, "wide_half", "float32"),
     (80, "five_levels", "bfloat16"),
     (80, "scaled7", "float16"),
     (90, "five_levels", "float32"),

@@ -52,7 +52,7 @@ def check(data: st.DataObject, codec: str, dtype: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-@pytest.mark.parametrize("codec", ["exact", "half", "normalized4", "five_levels"])
+@pytest.mark.parametrize("codec", ["exact", "half", "wide_half", "normalized4", "five_levels"])
 @settings(max_examples=repeats(20), derandomize=True)
 @given(data=st.data())
 def test_any_tensors_get_the_bits_of_the_c_loops(

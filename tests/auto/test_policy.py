@@ -8,7 +8,7 @@ import pytest
 from policy_run import BOTH, RECIPE, SHUFFLED, Run, link
 from repeats import repeats
 
-from gossip_hvd.auto.candidates import LOSSY, ExchangeConfig, candidates
+from gossip_hvd.auto.candidates import BF16, LOSSY, QUANTIZED, ExchangeConfig, candidates
 from gossip_hvd.auto.choices import suitable
 from gossip_hvd.auto.evidence import Evidence
 from gossip_hvd.auto.forecast import forecast
@@ -291,6 +291,14 @@ def test_five_levels_are_tried_only_once_the_evidence_allows_them():
     assert LOSSY & {*run.ran} == {FOUR_BITS}
     run.evidence = Evidence(False, True)
     assert run.train(200).ran[-1] == "five-levels"
+
+
+@pytest.mark.parametrize("transfer", [1.0, 20.0])
+def test_bfloat16_is_tried_only_in_place_of_fewer_bits(transfer):
+    without_host = frozenset(["host", "host-fp16"])
+    for ruled_out in (without_host, without_host | QUANTIZED):
+        run = Run(link(1.0, transfer, nodes=4), evidence=Evidence(False, True, ruled_out))
+        assert (BF16 in run.train(200).ran) == (run.ran[-1] == BF16) == (ruled_out > QUANTIZED)
 
 
 def test_without_a_verdict_on_the_data_late_machines_do_not_keep_the_job_from_fewer_bits():

@@ -81,14 +81,16 @@ class Script:
         return self.optimizer.gossip._model.factory.evidence.known.ruled_out
 
 
-@on_ranks([Job(2)])
+@on_ranks([Job(2), Job(2, "node")])
 def test_few_bits_need_an_optimizer_that_treats_each_value_by_itself(me: Rank) -> None:
     mixing = [getattr(torch.optim, name, Whitening) for name in ("Muon", "Adafactor")]
     for kind in (*mixing, Normalizing, torch.optim.RMSprop, torch.optim.Adagrad):
         assert (Script(me, kind).ruled_out >= QUANTIZED) == (kind in mixing), kind
     with slow_link(1.0, 12.0) as told:
         assert Script(me, Normalizing).train().choice in QUANTIZED
-        assert Script(me, Whitening).train().choice == "host-fp16"
+        mixing = Script(me, Whitening).train()
+    assert mixing.choice == ("bf16" if me.job.scope == "node" else "host-fp16")
+    assert hvd.allgather(mixing.weights[None]).eq(mixing.weights).all()
     assert me.rank or "the step of Whitening mixes" in " ".join(told)
 
 
