@@ -92,26 +92,25 @@ class BucketKernels:
         self._pointers = np.zeros(len(buckets.layout.fields), np.int64)
         self._table: torch.Tensor | None = None
 
-    def gradients_to_read(self, early: EarlyGradients | None) -> list[torch.Tensor]:
-        """Return what ``encode`` and ``average`` take; they are kept until the round ends."""
+    def take_gradients(self, early: EarlyGradients | None) -> None:
+        """Keep what ``encode`` and ``average`` read, until the round ends."""
         found = early.tensors(self._read) if early else self._gpu.gradients_aside(self._read)
-        self._shared.in_use += found
-        return found
+        self._shared.gradients[id(self)] = found
 
     def gradients_to_write(self) -> list[torch.Tensor]:
         """Return what ``decode`` takes."""
         return self._gpu.gradients_aside(self._written)
 
-    def encode(self, gradients: list[torch.Tensor], sent: torch.Tensor) -> None:
+    def encode(self, sent: torch.Tensor) -> None:
         """Write this node's terms."""
-        addresses, shared = self._addresses(self._read, gradients), self._shared
+        shared = self._shared
+        addresses = self._addresses(self._read, shared.gradients[id(self)])
         self._encode(addresses, shared.squares, sent, shared.sums, *shared.rounding)
 
-    def average(
-        self, gradients: list[torch.Tensor], received: torch.Tensor, means: torch.Tensor
-    ) -> None:
+    def average(self, received: torch.Tensor, means: torch.Tensor) -> None:
         """Write the means that this rank owns, if there are any."""
-        addresses, shared = self._addresses(self._read, gradients), self._shared
+        shared = self._shared
+        addresses = self._addresses(self._read, shared.gradients[id(self)])
         if self._average:
             self._average(addresses, shared.squares, received, means, shared.sums, *shared.rounding)
 
@@ -136,11 +135,11 @@ class _Shared:
         squares: the running RMS on the GPU; None unless the codec divides by it.
         sums: the table of ``Sum``.
         rounding, learning: the last arguments of the kernels in this round.
-        in_use: gradients whose addresses queued kernels may read.
+        gradients: by the id of a ``BucketKernels``, those that its queued kernels may read.
     """
 
     def __init__(self, buckets: Buckets, rms: RunningRms, gpu: Gpu) -> None:
-        self.rms, self._gpu, self.in_use = rms, gpu, list[torch.Tensor]()
+        self.rms, self._gpu, self.gradients = rms, gpu, dict[int, list[torch.Tensor]]()
         cells = len(buckets.layout.fields) * len(Sum)
         self.sums = gpu.allocate(4 * cells).view(torch.float32).view(-1, len(Sum))
         keeps_rms = isinstance(buckets.codecs[1], Normalized)
@@ -177,7 +176,6 @@ class _Bucket:
         self.carried_bytes = edges[len(self.owned) + len(self.foreign)]
         self.messages = gpu.pinned(self.nbytes)
         self.terms = gpu.pinned(self.owned_bytes * len(buckets.others))
-        self.gradients: list[torch.Tensor] = []
 
     def build(self, stages: GpuStages) -> None:
         """In queued work: copy the launchers' tables to the GPU."""
@@ -218,17 +216,15 @@ class GpuStages(Stages):
     def end(self) -> None:
         """See ``Stages``."""
         super().end()
-        self.shared.in_use = []
-        for one in self._all:
-            one.gradients = []
+        self.shared.gradients.clear()
 
     def encode(self, batch: int, early: EarlyGradients | None) -> Event:
         """See ``Stages``."""
         one = self._all[batch]
-        one.gradients = one.kernels.gradients_to_read(early)
+        one.kernels.take_gradients(early)
 
         def work() -> None:
-            one.kernels.encode(one.gradients, self._messages)
+            one.kernels.encode(self._messages)
             _copy(_tensor(one.messages), self._messages, one.owned_bytes, one.carried_bytes)
 
         return self.gpu.aside(work)
@@ -239,7 +235,7 @@ class GpuStages(Stages):
 
         def work() -> None:
             _copy(self._terms, _tensor(one.terms), 0, one.terms.nbytes)
-            one.kernels.average(one.gradients, self._terms, self._messages)
+            one.kernels.average(self._terms, self._messages)
             _copy(_tensor(one.messages), self._messages, 0, one.owned_bytes)
 
         return self.gpu.aside(work)

@@ -20,8 +20,11 @@ import torch
 
 from gossip_hvd.allreduce.buckets import Cycle
 from gossip_hvd.allreduce.gpu import BucketKernels, GpuStages
+from gossip_hvd.allreduce.round import MeanRound
 from gossip_hvd.allreduce.stages import EarlyGradients
 from gossip_hvd.buffer.device import Event
+from gossip_hvd.failures.waits import Facts
+from gossip_hvd.transport.exchange import Message
 
 
 class Work(Protocol):
@@ -82,15 +85,16 @@ class CollectiveStages:
         one, gpu, collectives = self._all[bucket], self.stages.gpu, self._collectives
         kernels, sizes = one.kernels, one.sizes
         sent, received = self._sent[: sum(sizes)], self._received[: sum(sizes)]
-        gradients = [] if is_discarded else kernels.gradients_to_read(early)
+        if not is_discarded:
+            kernels.take_gradients(early)
         gpu.follow()
 
         def work() -> None:
-            if gradients:
-                kernels.encode(gradients, sent)
+            if not is_discarded:
+                kernels.encode(sent)
             collectives.all_to_all(received, sent, sizes).wait()
-            if gradients:
-                kernels.average(gradients, received, one.means)
+            if not is_discarded:
+                kernels.average(received, one.means)
             one.gathered = collectives.all_gather(one.means, one.own_means)
 
         gpu.aside(work)
@@ -117,8 +121,8 @@ class CollectiveStages:
         return CollectiveRound(self, order, count)
 
 
-class CollectiveRound:
-    """One round by collectives, with the members of ``AllReduceRound``.
+class CollectiveRound(MeanRound):
+    """One round by collectives; see ``MeanRound`` for its members.
 
     Args:
         stages: of the model.
@@ -126,17 +130,18 @@ class CollectiveRound:
         count: is told the bytes that a bucket has sent, and as many received.
     """
 
-    needs_polls, is_idle = False, True
+    is_in_stream, is_idle, needs_polls, saved_bytes, done = True, True, False, 0, False
 
     def __init__(
         self, stages: CollectiveStages, order: Sequence[int], count: Callable[[int], None]
     ) -> None:
-        buckets = stages.stages.buckets
+        super().__init__(buckets := stages.stages.buckets)
         self._stages, self._cycles, self._count = stages, buckets.cycles, count
         self._unsent, self._finish = deque(order), partial(stages.finish, order)
         self._decoded: Event | None = None
-        self.unadmitted = dict.fromkeys(buckets.carried)
-        self.is_writing = self.is_discarded = self.done = False
+
+    def request_ahead(self, *, in_backward: bool) -> None:
+        """Do nothing: collectives need no requests."""
 
     def admit(self, indices: Sequence[int], early: EarlyGradients | None = None) -> None:
         """Send the buckets that these parts complete, as far as it is their turn."""
@@ -160,3 +165,12 @@ class CollectiveRound:
     def poll(self) -> None:
         """Find out whether the GPU is done."""
         self.done = self._decoded is not None and self._decoded.done()
+
+    def outstanding(self) -> list[list[tuple[str, Message]]]:
+        """Return none: NCCL does not tell which rank is late."""
+        return []
+
+    def facts(self, where: str, number: int) -> Facts:
+        """Name all other ranks."""
+        what = f"{where}: waits for its GPU, and for NCCL's messages between all ranks"
+        return Facts(what, tuple(self._buckets.others), number)

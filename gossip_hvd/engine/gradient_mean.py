@@ -5,16 +5,16 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from enum import Enum, auto
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import numpy as np
 
-from gossip_hvd.allreduce.carrier import MEANS, TERMS, Carrier, Link
+from gossip_hvd.allreduce.carrier import TERMS, Carrier, Link
 from gossip_hvd.allreduce.compaction import DENSE
 from gossip_hvd.allreduce.error_check import ErrorCheck, Verdict
 from gossip_hvd.allreduce.parts import Sum
 from gossip_hvd.allreduce.reducer import is_out_of_range
-from gossip_hvd.allreduce.round import AllReduceRound
+from gossip_hvd.allreduce.round import MeanRound, WireRound
 from gossip_hvd.allreduce.stages import EarlyGradients, RoundInputs
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.mixing import Array
@@ -25,6 +25,7 @@ from gossip_hvd.engine.flights.backward import BATCH, ReadyChunks, Source
 from gossip_hvd.engine.flights.gather import DeviceGather, Gather, gather_for
 from gossip_hvd.engine.flights.in_flight import InFlight
 from gossip_hvd.engine.flights.spec import RoundSpec
+from gossip_hvd.engine.mean_ballots import JobBallot, NodeBallot, Rows, largest
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.vote import Agreement, rows_of_nodes
 from gossip_hvd.failures.waits import Facts, Subject
@@ -32,11 +33,6 @@ from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.delegating import Delegating
 from gossip_hvd.methods.plan import GRADIENTS, Round
 from gossip_hvd.transport.exchange import tag_of
-
-if TYPE_CHECKING:
-    from gossip_hvd.allreduce.gpu_collectives import CollectiveRound
-
-Rows = Generator[Subject, None, Array]
 
 
 class Objection(Enum):
@@ -88,16 +84,7 @@ class GradientMean(InFlight):
         )
         keys = key_of(seed, number, ctx.node), key_of(seed, number, 0)
         self._stages.begin(RoundInputs(values.memory, *keys, self._measures))
-        self._carrier: Carrier | None = None
-        self._round: AllReduceRound | CollectiveRound
-        if self._reducer.order and self._reducer.collectives:
-            self._round = self._reducer.collectives.start(self._reducer.order, self._count_bytes)
-        else:
-            self._carrier = Carrier(buckets, _link(spec), spec.sequence, number)
-            record, sequence = ctx.record, spec.sequence
-            self._round = AllReduceRound(
-                buckets, self._stages, self._carrier, lambda what, *at: record(what, sequence, *at)
-            )
+        self._round = self._new_round()
         self._turns: dict[int, int] = {}  # the order in which backward has finished the parts
         self._gather: Gather | DeviceGather | None = None
         self._notes: dict[int, Array] = {}
@@ -105,22 +92,25 @@ class GradientMean(InFlight):
         self.is_normalized = isinstance(codecs[1], Normalized)
         if not self.needs_vote:
             self.start_applying()  # So exact means may arrive in the gradients themselves.
-        if self._carrier and isinstance(self._round, AllReduceRound):
-            # A later request queues behind this rank's own data, and a small model would lose all
-            # that backward could hide. A mean leaves its owner after this rank's term, never early.
-            at_once = source is not None and buckets.has_one_part_a_node
-            if at_once or self._carrier.exchanges[TERMS].requests_once:
-                self._round.request(TERMS, buckets.carried[::-1])
-            if at_once:
-                self._round.request(MEANS, buckets.carried[::-1])
+        self._round.request_ahead(in_backward=source is not None)
         if source:
             given = ctx.layout, self.unadmitted, source, math.inf
-            self.ready = ReadyChunks(*given, in_stream=not self._carrier)
+            self.ready = ReadyChunks(*given, in_stream=self._round.is_in_stream)
+
+    def _new_round(self) -> MeanRound:
+        spec, reducer, buckets = self.spec, self._reducer, self._buckets
+        if reducer.order and reducer.collectives:
+            return reducer.collectives.start(reducer.order, self._count_bytes)
+        record, sequence = self._record, spec.sequence
+        carrier = Carrier(buckets, _link(spec), sequence, spec.plan.number)
+        return WireRound(
+            buckets, self._stages, carrier, lambda what, *at: record(what, sequence, *at)
+        )
 
     def add_ready(self, fields: Iterable[int]) -> None:
         """See ``InFlight``. Collectives start here, in their order with the program's own."""
         super().add_ready(fields)
-        if not self._carrier:
+        if self._round.is_in_stream:
             self._admit_ready_chunks()
 
     def admit_remaining(self) -> None:
@@ -159,41 +149,41 @@ class GradientMean(InFlight):
         spec, ctx, buckets = self.spec, self.spec.ctx, self._buckets
         has_changed = self.ready is not None and not self.ready.source.intact
         sums = yield from self._sums()
-        # The ranks agree on the largest of each number, so a negated one gives the least.
         rms = np.array([ctx.rms.origin, ctx.rms.rounds]) * self.is_normalized
         peaks = sums[: len(sums) * buckets.is_quantized, Sum.PEAK]
-        of_node = np.concatenate([[needs_exact, has_changed], rms, -rms, peaks], dtype=np.float64)
-        of_node = (yield from self._rows_of_node(of_node)).max(axis=0)
+        own = NodeBallot(needs_exact, has_changed, rms, -rms, peaks)
+        node = yield from largest(own, self._rows_of_node)
         verdict = (yield from self._judge(sums)) if self._measures else None
 
-        any_needs_exact, common, peaks = np.split(of_node, [1, 6])
         notes = np.full((len(ctx.nodes), spec.note.size), -np.inf)
-        notes[ctx.node] = spec.note
-        misfits = buckets.is_quantized and (any_needs_exact[0] or is_out_of_range(buckets, peaks))
-        offer = self._offer_collectives()
-        unjudged = buckets.is_quantized and self._check.has_unjudged(peaks)
-        judged = [*verdict.harms, verdict.noise] if verdict else [unjudged]
-        of_all = np.concatenate([[misfits], common, notes.ravel(), judged, offer])
-        of_all = (yield from self._rows_of_nodes(of_all)).max(axis=0)
+        notes[ctx.node], is_quantized = spec.note, buckets.is_quantized
+        of_node = JobBallot(
+            misfits=is_quantized and (node.needs_exact or is_out_of_range(buckets, node.peaks)),
+            has_changed=node.has_changed,
+            rms=node.rms,
+            negated_rms=node.negated_rms,
+            notes=notes,
+            has_unjudged=() if verdict else is_quantized and self._check.has_unjudged(node.peaks),
+            harms=verdict.harms if verdict else (),
+            noise=verdict.noise if verdict else (),
+            turns=self._offer_collectives(),
+        )
+        job = yield from largest(of_node, self._rows_of_nodes)
 
-        of_all, agreed, turns = np.split(of_all, 6 + notes.size + np.array([0, len(judged)]))
-        later_first = np.argsort(turns[::-1], kind="stable")
-        self._reducer.order = [] if np.inf in turns else (len(turns) - 1 - later_first).tolist()
-        any_misfits, any_changed, largest, negated_least, all_notes = np.split(of_all, [1, 2, 4, 6])
-        for node in buckets.others if spec.note.size else ():
-            self._notes[node] = all_notes.reshape(notes.shape)[node]
+        self._reducer.order = job.order
+        self._notes = {other: job.notes[other] for other in buckets.others if spec.note.size}
         found = {
-            Objection.CHANGED: any_changed,
-            Objection.OUT_OF_RANGE: any_misfits,
-            Objection.OTHER_RMS: largest + negated_least,
+            Objection.CHANGED: job.has_changed,
+            Objection.OUT_OF_RANGE: job.misfits,
+            Objection.OTHER_RMS: job.rms + job.negated_rms,
         }
         objections = {objection for objection, numbers in found.items() if numbers.any()}
-        if objections or not buckets.is_quantized:
+        if objections or not is_quantized:
             return objections
-        if verdict is None and agreed[0]:
+        if job.has_unjudged.any():
             self._check.measure_next()
             return {Objection.HARMFUL}
-        verdict = verdict and Verdict(agreed[:-1], agreed[-1])
+        verdict = verdict and Verdict(job.harms, float(job.noise))
         return set() if self._check.accepts(verdict, buckets) else {Objection.HARMFUL}
 
     def _judge(self, sums: Array) -> Generator[Subject, None, Verdict]:
@@ -223,7 +213,7 @@ class GradientMean(InFlight):
         ctx, buckets, cycles = self.spec.ctx, self._buckets, self._buckets.cycles
         if not (cycles and (device := ctx.values.device) and device.has_collectives):
             return [math.inf] * len(cycles)
-        terms = buckets.bytes_of_terms - (self._carrier.saved_bytes if self._carrier else 0)
+        terms = buckets.bytes_of_terms - self._round.saved_bytes
         pays = 2 * terms >= DENSE * sum(cycle.sent_bytes for cycle in cycles)
         reserve = ctx.values.reserve_on_device
         if not (pays and self._reducer.prepare_collectives(buckets, ctx.rms, device, reserve)):
@@ -271,7 +261,7 @@ class GradientMean(InFlight):
     def poll(self) -> bool:
         """See ``InFlight``."""
         if not self._is_done:
-            if self._carrier:
+            if not self._round.is_in_stream:
                 self._admit_ready_chunks()
             self._advance()
         return self._is_done
@@ -279,7 +269,7 @@ class GradientMean(InFlight):
     def _advance(self) -> None:
         round_, gather = self._round, self._gather
         round_.poll()
-        if gather is not None and isinstance(round_, AllReduceRound):
+        if gather is not None:
             while round_.written:
                 gather.release("parts", GRADIENTS, round_.written.popleft())
             if round_.done:
@@ -323,15 +313,11 @@ class GradientMean(InFlight):
 
     def facts(self) -> Facts:
         """See ``InFlight``."""
-        if not (self._carrier and isinstance(self._round, AllReduceRound)):
-            what = (
-                f"{self.spec.where}: waits for its GPU, and for NCCL's messages between all ranks"
-            )
-            return Facts(what, tuple(self._buckets.others), self.spec.plan.number)
-        stages = [one.outstanding() for one in self._carrier.exchanges]
-        stages += [self._gather.outstanding()] if self._gather else []
-        index, waiting = next(((i, some) for i, some in enumerate(stages) if some), (0, []))
-        return self._facts_of(waiting, index, self._buckets.grid, gpu=self._round.awaits_gpu)
+        stages = self._round.outstanding() + ([self._gather.outstanding()] if self._gather else [])
+        for index, waiting in enumerate(stages):
+            if waiting:
+                return self._facts_of(waiting, index, self._buckets.grid, gpu=False)
+        return self._round.facts(self.spec.where, self.spec.plan.number)
 
 
 def _link(spec: RoundSpec) -> Link:

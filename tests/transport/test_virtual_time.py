@@ -79,7 +79,7 @@ def test_an_all_reduce_on_a_fast_link_has_one_request_for_each_peer_and_stage(
 
 def test_an_all_reduce_that_has_requested_its_whole_stage_is_idle_between_gradients(monkeypatch):
     def note_idle(flight):
-        if flight._carrier.exchanges[0].requests_once and flight.unadmitted:
+        if flight._round._carrier.exchanges[0].requests_once and flight.unadmitted:
             idle.append(flight.idle)
         return poll(flight)
 

@@ -73,13 +73,14 @@ def memory_for(
     history: History,
     part: Part = whole,
     node: NodeGroup | None = None,
+    host: HostReduction | None = None,
 ) -> TorchMemory:
     """Return a ``DeviceMemory`` if the model is on one GPU and the method can run there."""
     first, *others = {parameter.device for parameter in parameters}
     streams = cuda.streams_of(first) if runs_on_device(method) and not others else None
     if streams is None:
         return TorchMemory(layout, parameters, slots, history, part)
-    return DeviceMemory(streams, node, layout, parameters, slots, history, part)
+    return DeviceMemory(streams, node, layout, parameters, slots, history, part, host=host)
 
 
 class Scattered(NamedTuple):
@@ -132,17 +133,22 @@ class DeviceMemory(TorchMemory, Device):
     Args:
         streams: of the GPU.
         node: the ranks that ``broadcast`` reaches; None if it must not be used.
+        host: has the host library's collectives on all ranks, if they may be used.
 
     Attributes:
         fallback: runs what prepares or decodes messages, which may find the GPU full.
-        host: has the host library's collectives on all ranks, if they may be used.
     """
 
-    def __init__(self, streams: Streams, node: NodeGroup | None, *model: Any) -> None:
+    def __init__(
+        self,
+        streams: Streams,
+        node: NodeGroup | None,
+        *model: Any,
+        host: HostReduction | None = None,
+    ) -> None:
         self.streams, self._device, self._node = streams, streams.device, node
         self.can_broadcast = node is not None and supports_device(self._device)
-        self.fallback = HostFallback(self._device)
-        self.host = HostReduction()
+        self.fallback, self._host = HostFallback(self._device), host
         self._unsaved: list[Event] = []
         self._reduced_versions: list[int] | None = None
         self._quantizers: dict[tuple[Any, str], Quantizer | None] = {}
@@ -199,15 +205,15 @@ class DeviceMemory(TorchMemory, Device):
     @property
     def has_collectives(self) -> bool:
         """See ``Device.has_collectives``."""
-        return self.host.collectives is not None
+        return self._host is not None and self._host.collectives is not None
 
     def collective_stages(self, stages: Any) -> Any:
         """See ``Device.collective_stages``."""
-        if isinstance(stages, CopyingStages):
+        if self._host is None or isinstance(stages, CopyingStages):
             return None
         from gossip_hvd.allreduce.gpu_collectives import CollectiveStages  # It imports Triton.
 
-        make = partial(CollectiveStages, stages, self.host.collectives)
+        make = partial(CollectiveStages, stages, self._host.collectives)
         return self.fallback.run(make, lambda: None)
 
     def to_device(self, array: Array) -> torch.Tensor:

@@ -117,6 +117,16 @@ def result_of(handle: Any) -> Any:
     return handle.synchronize() if isinstance(handle, Pending) else horovod.synchronize(handle)
 
 
+def without_result(handle: Any) -> Any:
+    """Return a handle whose wait copies nothing to the operation's tensors.
+
+    Only the wait of ``torch.distributed`` would; Horovod writes to them while it works.
+    """
+    if isinstance(handle, Pending) or not hasattr(horovod, "without_result"):
+        return handle
+    return horovod.without_result(handle)
+
+
 def watched(handle: Any, facts: Callable[[], Facts]) -> Any:
     """Return ``result_of`` an operation, and wait for it under the watchdog.
 

@@ -99,9 +99,6 @@ class DdpReduction(NodeReduction):
         return self.options.as_ddp and self.passes not in (1, PAUSED)
 
     def _forget(self) -> None:
-        for launched in (one for bundle in self._bundles for one in bundle.launched):
-            if isinstance(launched.handle, tuple):  # Its result must not reach new gradients.
-                launched.handle = horovod.without_result(launched.handle)
         super()._forget()
         self._complete_bundles, self._queue = set(), None
 

@@ -15,7 +15,13 @@ from gossip_hvd.buffer.layout import bucket_starts
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.torch.core.device.cuda import Streams
 from gossip_hvd.torch.core.operations import compat
-from gossip_hvd.torch.core.operations.backend import horovod, is_done, result_of, watched
+from gossip_hvd.torch.core.operations.backend import (
+    horovod,
+    is_done,
+    result_of,
+    watched,
+    without_result,
+)
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor
 from gossip_hvd.torch.core.reduction import sparse
 from gossip_hvd.torch.core.reduction.flat import FlatGradients
@@ -95,6 +101,11 @@ class Launched:
             finally:
                 self._lock.release()
         return self._result is not _NOT_YET
+
+    def drop_result(self) -> None:
+        """Keep ``wait`` from writing the result, which must not reach a later pass's gradients."""
+        if self.handle is not None:
+            self.handle = without_result(self.handle)
 
     def wait(self, facts: Callable[[], Facts]) -> Any:
         """Return what the handle gives; ``facts`` says who waits for whom."""

@@ -440,6 +440,7 @@ class NodeReduction:
         self._final.forget_pass()
         for launched in self._taken():
             if not launched.collected and launched.error is None:
+                launched.drop_result()
                 self._wait(launched)
 
     def _at_end_of_backward(self) -> None:

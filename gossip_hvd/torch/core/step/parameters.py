@@ -29,7 +29,7 @@ from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.methods.plan import BACKWARD, GRADIENTS
 from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.torch.core.device import cuda
-from gossip_hvd.torch.core.device.device_memory import DeviceMemory, NodeGroup, memory_for
+from gossip_hvd.torch.core.device.device_memory import NodeGroup, memory_for
 from gossip_hvd.torch.core.device.footprint import check_memory
 from gossip_hvd.torch.core.device.tensor_memory import (
     COMPLEX,
@@ -137,10 +137,8 @@ class TrainedParameters:
         memory = (
             MemoryWithCopies(*held, sent)
             if sent
-            else memory_for(model.base_method, *held, self._part, self._node)
+            else memory_for(model.base_method, *held, self._part, self._node, model.host)
         )
-        if isinstance(memory, DeviceMemory):
-            memory.host = model.host
         if not self._is_built:
             check_memory(model, memory, [*by_name.values()], self._optimizer.itself)
         overlaps = self._overlaps and is_worth_predicting(layout)
