@@ -226,6 +226,11 @@ class Buckets:
         """What a node sends in the all-to-all, on average."""
         return sum(part.nbytes for part in self.terms) * len(self.others) / (len(self.others) + 1)
 
+    @cached_property
+    def bytes_of_means(self) -> int:
+        """Of all messages that this rank decodes."""
+        return self.edges(self.decoded)[-1]
+
     def _cycle(self, by_owner: list[list[int]]) -> Cycle:
         edges = [*map(self.edges, by_owner)]
         blocks = [dict(zip(*pair, strict=False)) for pair in zip(by_owner, edges, strict=True)]

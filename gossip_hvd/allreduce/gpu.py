@@ -2,15 +2,18 @@
 
     encode     kernel ─► copy the terms down
     average    copy the received terms up ─► kernel ─► copy the means down
-    decode     copy all means up ─► kernel, which also updates the running RMS
+    upload     copy the other means up, as soon as they have arrived
+    decode     kernel, which also updates the running RMS
 
-All of it is queued on one side stream, so two buffers serve all buckets. The kernels read and write
-the gradients where they lie. Only messages cross PCIe, from and to pinned memory.
+All of it is queued on one side stream. The kernels read and write the gradients where they lie.
+Only messages cross PCIe, from and to pinned memory. On a GPU without room for the means of all
+buckets, these share one buffer, and each is copied up when it is decoded.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol
 
@@ -199,14 +202,31 @@ class GpuStages(Stages):
         self._all = [_Bucket(buckets, batch, gpu) for batch in self.batches]
         self._bucket_of = {index: one for one in self._all for index in one.indices}
         self._sums_on_host = gpu.pinned(4 * len(buckets.layout.fields) * len(Sum))
+        self._kept: list[torch.Tensor] = []  # each bucket's messages, if the GPU has room
+        self._has_room = False
         gpu.aside(self._allocate).wait()
 
     def _allocate(self) -> None:
-        self._messages = self.gpu.allocate(max((one.nbytes for one in self._all), default=0))
+        self._scratch = self.gpu.allocate(max((one.nbytes for one in self._all), default=0))
         self._terms = self.gpu.allocate(max((one.terms.nbytes for one in self._all), default=0))
         self.shared = _Shared(self.buckets, self._rms, self.gpu)
         for one in self._all:
             one.build(self)
+
+    def keep_means(self, *, on_gpu: bool) -> None:
+        """See ``Stages``."""
+
+        def allocate() -> None:
+            with suppress(torch.cuda.OutOfMemoryError):  # The free memory may be fragmented.
+                self._kept = [self.gpu.allocate(one.nbytes) for one in self._all]
+
+        if on_gpu != self._has_room:
+            self._has_room, self._kept = on_gpu, []
+            if on_gpu:
+                self.gpu.aside(allocate).wait()
+
+    def _on_gpu(self, batch: int) -> torch.Tensor:
+        return self._kept[batch] if self._kept else self._scratch
 
     def begin(self, inputs: RoundInputs) -> None:
         """See ``Stages``."""
@@ -220,34 +240,43 @@ class GpuStages(Stages):
 
     def encode(self, batch: int, early: EarlyGradients | None) -> Event:
         """See ``Stages``."""
-        one = self._all[batch]
+        one, messages = self._all[batch], self._on_gpu(batch)
         one.kernels.take_gradients(early)
 
         def work() -> None:
-            one.kernels.encode(self._messages)
-            _copy(_tensor(one.messages), self._messages, one.owned_bytes, one.carried_bytes)
+            one.kernels.encode(messages)
+            _copy(_tensor(one.messages), messages, one.owned_bytes, one.carried_bytes)
 
         return self.gpu.aside(work)
 
     def average(self, batch: int) -> Event:
         """See ``Stages``."""
-        one = self._all[batch]
+        one, messages = self._all[batch], self._on_gpu(batch)
 
         def work() -> None:
             _copy(self._terms, _tensor(one.terms), 0, one.terms.nbytes)
-            one.kernels.average(self._terms, self._messages)
-            _copy(_tensor(one.messages), self._messages, 0, one.owned_bytes)
+            one.kernels.average(self._terms, messages)
+            _copy(_tensor(one.messages), messages, 0, one.owned_bytes)
 
         return self.gpu.aside(work)
 
+    def upload(self, batch: int) -> None:
+        """See ``Stages``. This rank's own means are still there."""
+        if self._kept:
+            one, messages = self._all[batch], self._kept[batch]
+            self.gpu.aside(
+                partial(_copy, messages, _tensor(one.messages), one.owned_bytes, one.nbytes)
+            )
+
     def decode(self, batch: int) -> Event:
         """See ``Stages``."""
-        one = self._all[batch]
+        one, messages = self._all[batch], self._on_gpu(batch)
         gradients = one.kernels.gradients_to_write()
 
         def work() -> None:
-            _copy(self._messages, _tensor(one.messages), 0, one.nbytes)
-            one.kernels.decode(gradients, self._messages)
+            if messages is self._scratch:
+                _copy(messages, _tensor(one.messages), 0, one.nbytes)
+            one.kernels.decode(gradients, messages)
 
         decoded = self.gpu.aside(work)
         self.gpu.join()  # A fault-tolerant job may drop the round, and restore the gradients.

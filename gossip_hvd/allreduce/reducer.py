@@ -73,9 +73,11 @@ class AllReducer:
             reserve: returns whether rounds may keep so many bytes on that GPU.
         """
         if self.order and self.collectives and self.collectives.stages.buckets is buckets:
+            self.collectives.stages.keep_means(on_gpu=False)  # Collectives have their own memory.
             return self.collectives.stages  # The other ranks rely on it.
-        self.order = []
-        has_room = device is not None and reserve(_bytes_on_gpu(buckets, rms))
+        self.order, least = [], _bytes_on_gpu(buckets, rms) if device else 0
+        keeps_means = device is not None and reserve(least + buckets.bytes_of_means)
+        has_room = keeps_means or (device is not None and reserve(least))
         key = buckets, shares, device, has_room
         if self.stages is None or key != self._key:
             self.release()
@@ -87,6 +89,7 @@ class AllReducer:
                 on_gpu = device.all_reduce_stages(*given) if has_room else None
                 self.stages = on_gpu or CopyingStages(*given, device)
             self._key = key
+        self.stages.keep_means(on_gpu=keeps_means)
         return self.stages
 
     def prepare_collectives(

@@ -7,6 +7,7 @@ Each batch of parts goes this way by itself:
     all-to-all   each term goes to its part's owner
     average      mean = Q((g + Σ terms) / n), for this node's parts
     all-gather   each mean goes to all nodes, and to all their ranks
+    upload       a GPU gets the means that have arrived
     decode       g ← the means
 
 All steps but the last only read the gradients, so they run during backward. Decoding begins with
@@ -198,6 +199,8 @@ class WireRound(MeanRound):
         self._missing_means[batch] -= 1
         if not self._missing_means[batch]:
             self._complete.append(batch)
+            if not self.is_discarded:
+                self._stages.upload(batch)
 
     def start_writing(self) -> None:
         """See ``MeanRound``."""

@@ -91,6 +91,12 @@ class Stages(ABC):
     def average(self, batch: int) -> Event | None:
         """Write the means that this rank owns; the batch is encoded, and its terms have arrived."""
 
+    def keep_means(self, *, on_gpu: bool) -> None:  # noqa: B027 - only kernels have the choice
+        """Between two rounds: say whether the GPU has room for the means of all batches."""
+
+    def upload(self, batch: int) -> None:  # noqa: B027
+        """Bring a batch's means to where ``decode`` reads them, if they may stay; all are there."""
+
     @abstractmethod
     def decode(self, batch: int) -> Event | None:
         """Replace the gradients by their means, and update the running RMS."""

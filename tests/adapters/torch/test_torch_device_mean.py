@@ -67,6 +67,43 @@ def test_rounds_have_the_bits_of_the_cpu_and_copy_no_gradients(method, how, monk
 
 
 @WITH_TRITON
+@pytest.mark.parametrize("room", ["for all means", "for one bucket", "in fragments"])
+def test_means_go_to_the_gpu_ahead_of_decoding_if_it_has_room(room, monkeypatch):
+    from gossip_hvd.allreduce import gpu
+
+    def noting(target, source, start, stop):
+        if source.numel() and start < stop:
+            copies_in_decoding.append(bool(decoding))
+        copy(target, source, start, stop)
+
+    def decode_now(self, batch):
+        self.gpu.join()
+        decoding.append(batch)
+        return decode(self, decoding[-1]), decoding.pop()
+
+    def refusing(self, nbytes):
+        if any(getattr(one.ctx.all_reducer.stages, "gpu", None) is self for one in engines):
+            raise torch.cuda.OutOfMemoryError("CUDA out of memory.")
+        return allocate(self, nbytes)
+
+    copy, decode, allocate = gpu._copy, gpu.GpuStages.decode, DeviceMemory.allocate
+    copies_in_decoding, decoding = [], []
+    monkeypatch.setattr(buckets, "BUCKET", 40_000)
+    monkeypatch.setattr(kernel_check, "_fault", lambda *_: "")
+    monkeypatch.setattr(gpu, "_copy", noting)
+    monkeypatch.setattr(gpu.GpuStages, "decode", lambda *given: decode_now(*given)[0])
+    if room == "for one bucket":
+        monkeypatch.setattr(buckets.Buckets, "bytes_of_means", 1 << 60)
+    with both(AllReduce(), node_size=1) as (expected, nodes):
+        engines = nodes.sim.engines
+        if room == "in fragments":
+            monkeypatch.setattr(DeviceMemory, "allocate", refusing)
+        assert torch.equal(nodes.train(2), expected)
+    assert use_the_c_loops(nodes) == {False}
+    assert any(copies_in_decoding) == (room != "for all means")
+
+
+@WITH_TRITON
 @pytest.mark.slow
 def test_the_running_rms_is_saved_and_loaded_where_the_gpu_keeps_it():
     on_cpu = Nodes(CPU, FIVE_LEVELS, "atc", node_size=1)
