@@ -238,15 +238,6 @@ class Session:
         finally:
             self.watch.patience = before
 
-    @property
-    def divides_first(self) -> bool:
-        """Whether the host library's mean is certain to divide its terms before it sums them.
-
-        Under ``torch.distributed`` this library divides. Horovod's order depends on its build, on
-        the device and on its flags, and it does not tell which one it takes.
-        """
-        return not self.has_horovod
-
     def waits_for(
         self,
         ranks: Iterable[int],

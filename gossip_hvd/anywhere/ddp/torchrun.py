@@ -18,7 +18,7 @@ import threading
 import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from operator import itemgetter
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -36,7 +36,7 @@ from gossip_hvd.settings import setting
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.core.groups.subgroups import in_default_group, inherited_timeout
 from gossip_hvd.torch.core.operations import compat
-from gossip_hvd.torch.core.reduction.shards import Shards
+from gossip_hvd.torch.core.reduction.shards import Run
 from gossip_hvd.transport import interfaces
 
 dist: Any = torch.distributed  # Its names and signatures differ between versions.
@@ -296,23 +296,11 @@ class Backend:
         return dist.all_reduce(flat, kind, process_set.group, async_op=True), finish
 
     def reduce_scatter_async_(
-        self,
-        tensors: Sequence[torch.Tensor],
-        shards: Sequence[Shards],
-        op: str,
-        process_set: Ranks,
-        **_: object,
+        self, runs: Sequence[Run], op: str, process_set: Ranks, **_: object
     ) -> Handle:
         """Reduce each run of values on its rank alone; the others keep what they have there."""
-        runs = (
-            (place, view)
-            for tensor, cuts in zip(tensors, shards, strict=True)
-            for (_, place), view in zip(
-                cuts, torch.split(tensor.view(-1), [size for size, _ in cuts]), strict=True
-            )
-        )
         works, targets, results = [], list[torch.Tensor](), list[torch.Tensor]()
-        for place, of_rank in itertools.groupby(runs, key=itemgetter(0)):
+        for place, of_rank in itertools.groupby(runs, key=attrgetter("place")):
             views, root = [view for _, view in of_rank], process_set.ranks[place]
             flat = torch.cat(views)
             if op == self.Average:

@@ -18,7 +18,7 @@ from gossip_hvd.job import session
 from gossip_hvd.profiling import REDUCE, in_range
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.backend import countable, on_supported_device
-from gossip_hvd.torch.core.reduction.reduction import NATIVE
+from gossip_hvd.torch.core.reduction.packing import NATIVE
 
 
 def native(variable: Any) -> torch.Tensor:

@@ -31,6 +31,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import current_waits, facts_of
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.device import cuda
+from gossip_hvd.torch.core.groups.default_group import init_process_group
 from gossip_hvd.torch.core.reduction.host_library import HostWait
 
 pytestmark = pytest.mark.large_model
@@ -149,6 +150,93 @@ def test_bfloat16_counts_as_the_float32_that_horovod_sends_and_may_go_in_fp16(me
     assert (bits["host"], bits["host-fp16"]) == (32, 16)
 
 
+@on_ranks([UNEQUAL])
+def test_the_largest_gradient_in_fp16_does_not_shrink_with_the_ranks(me: Rank) -> None:
+    """The sum of three would overflow. Only fp16 loses the last 1."""
+    parameter = torch.nn.Parameter(torch.zeros(1024))
+    optimizer = torch.optim.SGD([parameter], 0.0)
+    with scripted({0: "host", 1: "host-fp16"}):
+        hvd.DistributedOptimizer(optimizer, method="auto")
+        for size in (1.0, 1.0, 30_001.0, 70_001.0):
+            optimizer.zero_grad()
+            (size * parameter).sum().backward()
+            error = abs(parameter.grad[0].item() - size)
+            assert 0.5 < error < 50 if size == 30_001 else error < 0.1, (size, error)
+            optimizer.step()
+
+
+@pytest.mark.default_method
+@on_ranks([UNEQUAL, Job(4, "auto", 3)])
+def test_with_nccl_only_the_first_rank_of_a_node_gets_the_mean_of_its_shard(me: Rank) -> None:
+    """The node's first rank, and another one, join early; a gradient out of range is repeated."""
+    from mpi4py import MPI
+
+    if MPI.get_vendor()[0] != "Open MPI":
+        return  # MPI stands in for NCCL here, and others refuse a result in place.
+    steps, operations = [3, 6, 4, 5][: me.size], horovod.mpi_ops
+    name = "_grouped_reducescatter_async"
+    scatter = mock.patch.object(operations, name, wraps=getattr(operations, name))
+    for options in ({"op": hvd.Sum, "sparse": True}, {"gradient_predivide_factor": 4.0}):
+        with scripted({0: "allreduce"}), pretended_nccl(), scatter as spy, warned(me):
+            run = Run(me, method=None, **options)
+            spy.reset_mock()
+            for step in range(steps[me.rank]):
+                run.optimizer.zero_grad()
+                run.model(step, me.rank).backward()
+                run.optimizer.step()
+            hvd.join()
+        for step in range(max(steps)):
+            run.step_control(step, [rank for rank, count in enumerate(steps) if step < count])
+        assert run.error < 1e-6, options
+        assert run.is_equal_everywhere
+        assert spy.called == (len(me.nodes[me.node]) > 1)
+    if spy.called:
+        values = sum(row.numel() for call in spy.call_args_list for row in call.args[0])
+        share = len(run.weights) / len(me.nodes[me.node])
+        assert values / max(steps) == pytest.approx(share, rel=0.02)
+
+    with scripted({0: "accurate-4"}), pretended_nccl(), warned(me):
+        run = Run(me, method=None)
+        for model, ranks in ((run.model, [me.rank]), (run.control, range(me.size))):
+            (1e-36 * sum(model(1, rank) for rank in ranks) / len(ranks)).backward()
+        for found, expected in zip(run.model.parameters(), run.control.parameters(), strict=True):
+            torch.testing.assert_close(found.grad, expected.grad, rtol=0, atol=1e-42)
+        run.optimizer.step()
+
+
+@on_ranks([Job(2)])
+def test_with_nccl_it_reduces_after_a_backward_that_uses_torch_distributed(me: Rank) -> None:
+    """Two communicators would run at once. A metric between the passes does no harm."""
+
+    def early_reductions(*, in_backward):
+        def at_last_gradient(_):
+            begun.append(sums.call_count)
+            if in_backward:
+                torch.distributed.all_reduce(torch.ones(1))
+
+        run, begun = Run(me, groups=4), []
+        run.model.rows.requires_grad_(False)
+        run.control.rows.requires_grad_(False)
+        run.model.layers[0].weight.register_hook(at_last_gradient)
+        for _ in range(3):
+            sums.reset_mock()
+            run.train(1)
+            torch.distributed.all_reduce(torch.ones(1))
+        assert run.error < 1e-6
+        return sum(begun)
+
+    init_process_group()
+    grouped = horovod.grouped_allreduce_async_
+    with (
+        scripted({0: "host"}),
+        pretended_nccl(),
+        mock.patch.object(horovod, "grouped_allreduce_async_", wraps=grouped) as sums,
+    ):
+        assert early_reductions(in_backward=False)
+        assert not early_reductions(in_backward=True)
+    torch.distributed.destroy_process_group()
+
+
 @on_ranks([Job(2)])
 def test_fp16_is_the_scripts_own_compression_and_each_step_reports_its_wait(me: Rank) -> None:
     with scripted({1: "host-fp16"}), mock.patch.object(RoundTimer, "waited_for_host") as waited:
@@ -161,7 +249,8 @@ def test_fp16_is_the_scripts_own_compression_and_each_step_reports_its_wait(me: 
         own = Run(me, compression=hvd.Compression.fp16).train(1)
         torch.nn.utils.vector_to_parameters(start.clone(), own.model.parameters())
         own.train(3)
-    assert torch.equal(ours.weights, own.weights)
+    # It divides before the sum, which rounds subnormal values differently.
+    torch.testing.assert_close(ours.weights, own.weights, rtol=0, atol=1e-7)
     assert 1e-7 < ours.error < 1e-3
     assert own.library == HostLibrary("Horovod", offers_fp16=False)
 

@@ -8,6 +8,7 @@ import inspect
 import math
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Protocol, TypeVar, cast
 
@@ -74,6 +75,19 @@ def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -
         return
     for target, source in zip(targets, sources, strict=True):
         target.copy_(source)
+
+
+def collectives_begun(device: torch.device) -> int:
+    """Return how many collectives the groups of ``torch.distributed`` have begun on a device."""
+    dist: Any = torch.distributed
+    is_used, count = dist.is_available() and dist.is_initialized(), 0
+    for group in [*dist.distributed_c10d._world.pg_map] if is_used else ():
+        # A group may lack that device, and only gloo and NCCL count.
+        with suppress(RuntimeError, AttributeError):
+            backend = group._get_backend(device)
+            counter = backend if hasattr(backend, "_get_sequence_number_for_group") else group
+            count += counter._get_sequence_number_for_group()
+    return count
 
 
 def norms(tensors: Sequence[torch.Tensor]) -> torch.Tensor:

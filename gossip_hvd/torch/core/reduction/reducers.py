@@ -63,7 +63,7 @@ class Reducers:
     Attributes:
         process_set: Horovod's; None for a node of one rank, which has nothing to reduce.
         all_ranks: the host library's set of all ranks; None if ``method="auto"`` cannot use it.
-        divides_first: see ``Session.divides_first``.
+        by_horovod: whether that is the host library, and not ``torch.distributed``.
         world_size: the number of all ranks at the start.
         weight: of this rank's samples.
         sharded: whether PyTorch reduces some of the gradients.
@@ -83,7 +83,7 @@ class Reducers:
         self._model = model
         self._shards: tuple[Layout, dict[str, Shards]] | None = None
         self.all_ranks = model.host.all_ranks
-        self.world_size, self.divides_first = session.world.size, session.divides_first
+        self.world_size, self.by_horovod = session.world.size, session.has_horovod
         summed = op == horovod.Sum
         self._of_node = functools.partial(model.gradient_scale, summed=summed)
         self._fixed = None if model.scale_changes(summed=summed) else self._of_node()
@@ -108,7 +108,7 @@ class Reducers:
         """Return ``shards_by_name``; none unless an all-reduce surely follows the node's mean."""
         model, method = self._model, self._model.method
         is_plain = self._session.may_use_host and not (self.sharded or model.may_gossip)
-        if not (is_plain and method.needs.replicated) or why_it_blocks(method):
+        if not (is_plain and self.all_reduces_between_nodes) or why_it_blocks(method):
             return {}
         if self._shards is None or self._shards[0] is not model.engine.layout:
             self._shards = model.engine.layout, shards_by_name(model.engine)

@@ -18,7 +18,6 @@ from typing import Any, Protocol, cast
 import torch
 
 from gossip_hvd.adapter.effects import is_own_compressor
-from gossip_hvd.adapter.fp16_range import leaves_fp16
 from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.device import DeviceStep
 from gossip_hvd.buffer.layout import MAX_BUCKET, bucket_bytes
@@ -32,16 +31,15 @@ from gossip_hvd.torch.core.hooks.wrapped import weakly
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.backend import (
     completes_on_device,
-    countable,
     on_supported_device,
     watched,
 )
 from gossip_hvd.torch.core.operations.backend import horovod as hvd
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor, local
 from gossip_hvd.torch.core.operations.pieces import size_of
-from gossip_hvd.torch.core.reduction import privacy, sparse
+from gossip_hvd.torch.core.reduction import fp16, privacy, sparse
 from gossip_hvd.torch.core.reduction.final_gradients import FinalGradients, changed_while_reduced
-from gossip_hvd.torch.core.reduction.flat import FlatGradients, are_many_and_small
+from gossip_hvd.torch.core.reduction.flat import FlatGradients
 from gossip_hvd.torch.core.reduction.gradients import (
     BUCKET,
     AveragedGradients,
@@ -52,11 +50,12 @@ from gossip_hvd.torch.core.reduction.gradients import (
     bundles_of,
     gradients_of,
 )
-from gossip_hvd.torch.core.reduction.host_library import HostWait, devices_of, is_wider_than_fp16
+from gossip_hvd.torch.core.reduction.host_library import HostWait, devices_of
+from gossip_hvd.torch.core.reduction.other_groups import OtherGroups
+from gossip_hvd.torch.core.reduction.packing import Packing, as_real, flat_dtype
 from gossip_hvd.torch.core.reduction.reducers import Reducers, ReductionOptions
-from gossip_hvd.torch.core.reduction.shards import Shards, can_scatter, shards_in
+from gossip_hvd.torch.core.reduction.shards import Shards, begin_scatter, can_scatter, runs_in
 
-NATIVE = {torch.float16, torch.float32, torch.float64}
 PAUSED = sys.maxsize
 """As a number of backward passes to wait for: the reduction is paused."""
 
@@ -133,6 +132,7 @@ class NodeReduction:
         self._has_own_compressor = (
             is_own_compressor(options.compression) and reducers.world_size > 1
         )
+        self._packing = Packing(options.compression, sharded=reducers.sharded)
         self.is_private = self._has_all_reduced = False
         self._not_in_fp16: set[int] = set()  # in the present reduction
         self._reduced: dict[int, torch.Tensor | None] = {}
@@ -143,7 +143,8 @@ class NodeReduction:
         self._listener = weakref.ref(listener)  # it keeps this
         self._use(bundles_of(named, options.groups, self._bundle_bytes(named), reducers.cuts))
         self._unhooked = [p for _, p in named]
-        self._may_scatter = can_scatter(self._unhooked) and self._process_set is not None
+        is_plain = self._process_set is not None and not self._has_own_compressor
+        self._may_scatter = is_plain and can_scatter(self._unhooked, options.op)
         self.hooked: dict[int, Any] = {}
         self.weighing: dict[int, Any] = {}
         self._done_passes, self._in_hook = 0, threading.Lock()
@@ -156,6 +157,8 @@ class NodeReduction:
         self._ending: Callable[[], object | None] = lambda: None
         self._ends_last = reducers.sharded  # whether PyTorch ends a reduction of its own before
         self.beside_collectives = reducers.sharded
+        # ``torch.distributed`` launches our operations too, in one order with the program's.
+        self._other_groups = OtherGroups(self._unhooked if reducers.by_horovod else ())
         self.hook_new()
         reducers.weight.hooked.add(self)
 
@@ -212,6 +215,7 @@ class NodeReduction:
         """Reduce the gradients of these parameters too, from now on."""
         self._use(self._bundles + [Bundle([one], sharded=is_dtensor(one[1])) for one in named])
         self._unhooked += [p for _, p in named]
+        self._may_scatter &= can_scatter(self._parameters, self.options.op)
         self.hook_new()
 
     def hook_new(self) -> None:
@@ -344,6 +348,7 @@ class NodeReduction:
             return False
         self._forget()
         self._choose_ranks()
+        self._other_groups.begin_pass()
         ending = functools.partial(self._at_end_of_backward)
         self._ending = weakref.ref(ending)
         # FSDP and DDP end their reductions in such a function, which may be queued later.
@@ -445,6 +450,7 @@ class NodeReduction:
 
     def _at_end_of_backward(self) -> None:
         self._ending = lambda: None
+        self.beside_collectives |= self._other_groups.have_run()
         self._done_passes += 1
         self._reducers.backward_ended()
         if self._done_passes >= self.passes:
@@ -488,18 +494,10 @@ class NodeReduction:
 
     def _repeat_outside_fp16(self) -> None:
         """Begin again in their own dtype the gradients that leave the range of fp16 on any rank."""
-        sent = [
-            (name, p)
-            for name, p in self._members
-            if p.requires_grad and is_wider_than_fp16(p) and p.numel() and id(p) not in self._sparse
-        ]
+        sent, ranks = fp16.halved(self._members, self._sparse), self._process_set
         if not sent or self._is_joined_in_horovod:
             return
-        peaks, ranks = compat.peaks([p.grad for _, p in sent]), self._process_set
-        predivide = self.options.gradient_predivide_factor
-        leaves = leaves_fp16(
-            peaks, ranks.size(), predivide, divides_first=self._reducers.divides_first
-        )
+        leaves = fp16.outside_range(sent, ranks.size(), is_mean=not self._sums)
         leaves |= self._reducers.needs_exact
         flags, name = self._for_reduction(leaves.float()), f"{self._reducers.prefix}.outside_fp16"
         handle = hvd.allreduce_async_(flags, name=name, op=hvd.Sum, process_set=ranks)
@@ -510,7 +508,7 @@ class NodeReduction:
             self._collect(self._under_way.popleft())
         self._not_in_fp16 = set()
         for member in misfits:
-            prepared = [self._prepare(member, cast(Any, member[1].grad), may_halve=False)]
+            prepared = [self._packing.pack(member, cast(Any, member[1].grad), halves=False)]
             handle = self._begin([(f"{member[0]}.exact", member[1])], prepared, ranks)
             self._under_way.append(launched := Launched(handle, [member], prepared))
             if self._avoids_fusion:
@@ -652,10 +650,7 @@ class NodeReduction:
         """Return the dtype in which these gradients travel as one tensor; None if they do not."""
         if self._host is None or bundle.asked or self._has_own_compressor:
             return None
-        first, are_several = gradients[0], len(gradients) > 1
-        if self._host.fp16 and are_several and is_wider_than_fp16(first) and not first.is_complex():
-            return torch.float16
-        return first.dtype if are_many_and_small(gradients) else None
+        return flat_dtype(gradients, halves=self._host.fp16)
 
     @in_range(REDUCE)
     def _begin(
@@ -669,8 +664,12 @@ class NodeReduction:
         # With version counters of their own, so that only the program's writes count as changes.
         tensors = [tensor.data for tensor, _ in prepared]
         how = {**self._arguments, "process_set": ranks}
-        if self._shards and (shards := shards_in(self._shards, members, tensors)):
-            return hvd.reduce_scatter_async_(tensors, shards, **how)
+        if self._host and self._host.fp16 and not self._sums and self._reducers.by_horovod:
+            how |= fp16.dividing_first(ranks.size())
+        if self._shards and (runs := runs_in(self._shards, members, tensors)):
+            facts = functools.partial(self._facts, members)
+            if (handle := begin_scatter(runs, name, facts, **how)) is not None:
+                return handle
         if len(tensors) == 1:
             return hvd.allreduce_async_(tensors[0], name=name, **how)
         return hvd.grouped_allreduce_async_(tensors, name=name, **how)
@@ -686,23 +685,8 @@ class NodeReduction:
         """Whether this rank must start no operation over all ranks; it steps with its zeros."""
         return self._following and self._reducers.may_meet_join(self._process_set)
 
-    def _prepare(
-        self, member: Named, gradient: torch.Tensor, *, may_halve: bool = True
-    ) -> tuple[torch.Tensor, Any]:
-        """What Horovod reduces in place for one gradient."""
-        if gradient.is_sparse:
-            return gradient, None
-        if self._reducers.sharded:
-            gradient = local(gradient)
-        tensor = torch.view_as_real(gradient) if gradient.is_complex() else gradient
-        if tensor.dtype not in NATIVE:
-            sums_bfloat16 = getattr(hvd, "sums_bfloat16", None)  # Horovod itself does not.
-            tensor = tensor if sums_bfloat16 and sums_bfloat16(tensor) else tensor.float()
-        compressed, context = self.options.compression.compress(tensor)
-        if may_halve and self._host and self._host.fp16 and is_wider_than_fp16(gradient):
-            compressed = compressed.half()  # ``_decompress`` copies it back.
-        compressed = countable(on_supported_device(compressed), "the gradient of", member[0])
-        return compressed.contiguous(), context
+    def _prepare(self, member: Named, gradient: torch.Tensor) -> tuple[torch.Tensor, Any]:
+        return self._packing.pack(member, gradient, halves=bool(self._host and self._host.fp16))
 
     def _gradients(self, members: Sequence[Named]) -> list[torch.Tensor]:
         """Return the gradients, weighed, and sparse where those of the node are."""
@@ -743,7 +727,8 @@ class NodeReduction:
         if launched.flat is None:
             self._take_results(launched, result)
         else:
-            self._unflatten(launched, launched.flat)
+            self._packing.unflatten(launched, launched.flat, self._not_in_fp16)
+            self._final.accept(launched.members)
 
     def _take_results(self, launched: Launched, result: Any) -> None:
         copies = []
@@ -757,37 +742,18 @@ class NodeReduction:
             elif id(parameter) in self._not_in_fp16:
                 continue
             elif tensor is not gradient or self._has_own_compressor:
-                shard = local(gradient)
-                target = torch.view_as_real(shard) if shard.is_complex() else shard
-                copies.append((tensor, context, target))
+                copies.append((tensor, context, as_real(local(gradient))))
         if copies and (streams := launched.streams) is not None:
             # With version counters of their own, since only the program's writes count as changes.
             shared = [(streams.share(a), how, streams.share(b.data)) for a, how, b in copies]
-            streams.aside(lambda: self._decompress(shared))
+            streams.aside(lambda: self._packing.unpack(shared))
         else:
-            self._decompress(copies)
+            self._packing.unpack(copies)
         rows = [m for m in launched.members if id(m[1]) in self._sparse] if self._sparse else []
         for _, parameter in rows:  # The optimizer may know no other kind.
             if parameter.grad is not None and not parameter.grad.is_sparse:
                 parameter.grad = parameter.grad.to_sparse(self._sparse[id(parameter)])
         self._final.accept(launched.members if launched.prepared else rows)
-
-    def _unflatten(self, launched: Launched, flat: FlatGradients) -> None:
-        """Put the result of a flat tensor into ``grad``, except where fp16 was too narrow."""
-        (tensor, context), skipped, values = launched.prepared[0], self._not_in_fp16, flat.values
-        if tensor is not values:
-            target = torch.view_as_real(values) if values.is_complex() else values
-            self._decompress([(tensor, context, target)])
-        parameters = [p for _, p in launched.members]
-        flat.copy_to([p.grad for p in parameters], [id(p) not in skipped for p in parameters])
-        self._final.accept(launched.members)
-
-    def _decompress(self, copies: Sequence[tuple[torch.Tensor, Any, torch.Tensor]]) -> None:
-        """Decompress each reduced tensor, with its context, into its gradient."""
-        for tensor, context, target in copies:
-            result = self.options.compression.decompress(tensor, context)
-            if result.data_ptr() != target.data_ptr():
-                target.copy_(result)
 
     def _require_unchanged(self, launched: Launched) -> None:
         """Raise ConfigError if the program has written to a gradient that Horovod was given."""
