@@ -47,6 +47,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 import gossip_hvd
 from gossip_hvd.allreduce import buckets, host
+from gossip_hvd.anywhere.ddp import torchrun
 from gossip_hvd.anywhere.ddp.torchrun import Ranks
 from gossip_hvd.auto.candidates import ALL_REDUCES
 from gossip_hvd.buffer import device, layout
@@ -182,6 +183,7 @@ def patches(siblings, kept):
         launch = "gossip_hvd.allreduce.launches._Launcher._launch"
         yield mock.patch(launch, side_effect=lambda *_: count(kernels=1))
         yield mock.patch.object(kernel_check, "_fault", return_value="")
+    yield mock.patch.object(torchrun, "_divides_each", return_value=False)
     yield counted(progress.ThreadProgress, "_poll", poll)
     yield counted(LazyStream, "__call__", queue)
     yield counted(Exchange, "_post", post)

@@ -234,9 +234,14 @@ class _Works(NamedTuple):
             work.wait()
 
 
+def _divides_each(tensor: torch.Tensor) -> bool:
+    """Return whether that pays: it saves a CPU a pass, and costs a GPU a kernel for each tensor."""
+    return tensor.is_cpu
+
+
 def _joined(views: Sequence[torch.Tensor], divisor: int) -> torch.Tensor:
     """Return flat tensors as one, divided; a single one is divided in place."""
-    if divisor > 1 and len(views) > 1 and views[0].is_cpu:  # A GPU would need many more kernels.
+    if divisor > 1 and len(views) > 1 and _divides_each(views[0]):
         sizes = [*map(torch.numel, views)]
         flat = views[0].new_empty(sum(sizes))
         for view, part in zip(views, torch.split(flat, sizes), strict=True):

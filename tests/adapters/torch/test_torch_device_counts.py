@@ -84,7 +84,8 @@ def check_cases(cases: list[str], output: str, size: int) -> None:
 
 def check_all_reduce(rank: Counter, times: int) -> None:
     """The ranks of a node pass their means on as messages, and broadcast nothing."""
-    assert 0 < rank["kernels"] <= times * 600, rank  # with those of the mean inside the node
+    weighed = 148 * rank["case"].startswith("0:")  # These nodes are unequal; one for each tensor.
+    assert 0 < rank["kernels"] - weighed <= times * 250, rank  # with the mean inside the node
     assert rank["on_host"] == 0, rank
     assert rank["in_node"] <= 1.1 * rank["messages"] * (1 - 1 / rank["node_size"]), rank
     assert rank["collective"] <= rank["model"], rank
