@@ -182,3 +182,18 @@ def test_cmake_builds_for_the_chosen_device(gpu: bool, tmp_path: Path) -> None:
     else:
         assert "seen: ;FALSE;/lib/libtorch.so\n" in done.stdout
         assert "ops/nccl_operations.cc" in done.stdout
+
+
+def test_a_correction_of_horovod_that_does_not_apply_stops_the_build(tmp_path: Path) -> None:
+    """No test on a CPU runs the corrections of NCCL's operations, so none may be lost unseen."""
+    common = tmp_path / "horovod" / "common"
+    common.mkdir(parents=True)
+    overflows = "tensor_sizes.resize(requests.size());\ndevices(requests.size());\n"
+    (common / "controller.cc").write_text(overflows)
+    (common / "controller.h").write_text("class Controller {};\n")
+    command = ["cmake", "-P", f"{CMAKE_FILES / 'corrections.cmake'}"]
+    done = subprocess.run(
+        command, capture_output=True, text=True, cwd=tmp_path, check=False, timeout=60 * SLOWER
+    )
+    assert done.returncode
+    assert "controller.h cannot be corrected" in done.stderr

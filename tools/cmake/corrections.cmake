@@ -2,6 +2,10 @@
 function(correct file old new)
     set(path "${CMAKE_SOURCE_DIR}/horovod/common/${file}")
     file(READ "${path}" source)
+    string(FIND "${source}" "${old}" place)
+    if(place EQUAL -1)  # So a build that has the function below has all corrections.
+        message(FATAL_ERROR "Horovod's ${file} cannot be corrected: it lacks '${old}'")
+    endif()
     string(REPLACE "${old}" "${new}" source "${source}")
     file(WRITE "${path}" "${source}")
 endfunction()
