@@ -76,4 +76,4 @@ def largest(own: Ballot, exchange: Callable[[Array], Rows]) -> Generator[Subject
     for entry in entries:
         agreed.append(numbers[: entry.size].reshape(entry.shape))
         numbers = numbers[entry.size :]
-    return own._make(agreed)
+    return type(own)(*agreed)

@@ -166,7 +166,7 @@ def test_the_largest_gradient_in_fp16_does_not_shrink_with_the_ranks(me: Rank) -
 
 
 @pytest.mark.default_method
-@on_ranks([UNEQUAL, Job(4, "auto", 3)])
+@on_ranks([UNEQUAL, Job(3, "node", 2), Job(4, "auto", 3)])
 def test_with_nccl_only_the_first_rank_of_a_node_gets_the_mean_of_its_shard(me: Rank) -> None:
     """The node's first rank, and another one, join early; a gradient out of range is repeated."""
     from mpi4py import MPI

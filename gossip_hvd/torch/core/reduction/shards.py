@@ -54,7 +54,7 @@ def runs_in(
     known: dict[str, Shards], members: Sequence[Named], tensors: Sequence[torch.Tensor]
 ) -> list[Run]:
     """Cut the tensors that stand for these gradients; return nothing if one cannot be cut."""
-    found = []
+    found: list[Run] = []
     for (name, parameter), tensor in zip(members, tensors, strict=True):
         shards = known.get(name, [])
         in_order = len(shards) == 1 or parameter.is_contiguous()  # Shards follow the memory.
