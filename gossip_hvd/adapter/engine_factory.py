@@ -220,10 +220,8 @@ class EngineFactory:
         name = self._options.pinned
         if not name or self._session.roster.stays_alone:
             return None
-        if self._method.needs.replicated:  # It has bits of its own.
-            asked = asked._replace(wire_dtype=None)
         never_gossips = asked.method and (self._options.limit or self._why_no_merge())
-        every = candidates(asked, self._method, FEW, host)  # Nodes may yet join.
+        every = candidates(asked.open_to(self._method), self._method, FEW, host)  # Nodes may join.
         known = {one.name: one for one in every if not (never_gossips and one.is_gossip)}
         if name not in known:
             raise ConfigError(

@@ -75,6 +75,14 @@ def starting_nccl(current: Session, *, world: bool) -> Iterator[Facts]:
         raise ConfigError(f"NCCL could not connect {whom}: {error}. {advice}.") from error
 
 
+def avoids_fusion(process_set: Any) -> bool:
+    """Return whether a deterministic script needs this set's reductions one after the other.
+
+    Horovod fuses what is ready at one time, which decides the order of three or more terms.
+    """
+    return process_set is not None and process_set.size() > 2
+
+
 def probe_sizes(model_bytes: int) -> list[int]:
     """Return the lengths of float32 tensors whose all-reduces make NCCL ready for a model's.
 

@@ -121,6 +121,11 @@ class ExchangeConfig(NamedTuple):
         parts = self.timing, self.wire_dtype, "one-peer" * self.has_one_peer
         return self.method or "-".join(filter(None, parts))
 
+    def open_to(self, method: Method) -> ExchangeConfig:
+        """Return it without ``wire_dtype="auto"`` if the method has bits of its own."""
+        has_own_bits = method.needs.replicated and self.wire_dtype == AUTO
+        return self._replace(wire_dtype=None) if has_own_bits else self
+
     def stored(self) -> dict[str, str | None]:
         """Return the values that a checkpoint stores, with the papers' names of timings."""
         segments = {"segments": self.segments} if self.segments else {}

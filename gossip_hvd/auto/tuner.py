@@ -67,7 +67,6 @@ from gossip_hvd.errors import CheckpointError
 from gossip_hvd.failures.waits import Subject
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.plan import BACKWARD, plain_name
-from gossip_hvd.methods.recipes import AUTO
 
 ALARM = 8
 """Rounds from one ``BackgroundVote`` to the next."""
@@ -174,9 +173,7 @@ class Tuner(FixedOptions):
         evidence: EvidenceRecord | None = None,
     ) -> None:
         super().__init__()
-        if auto and auto.method.needs.replicated:  # It has bits of its own.
-            wire_dtype = None if auto.asked.wire_dtype == AUTO else auto.asked.wire_dtype
-            auto = auto._replace(asked=auto.asked._replace(wire_dtype=wire_dtype))
+        auto = auto and auto._replace(asked=auto.asked.open_to(auto.method))
         self._auto, self._ratio, self.optimizer = auto, ratio, optimizer
         self._pinned = auto.pinned if auto else None
         self._job, self.timer = job or JobTuners(), timer or RoundTimer()

@@ -21,7 +21,7 @@ from gossip_hvd.adapter import iterations
 from gossip_hvd.adapter.checks.one_model import TrainedWeights, sampled
 from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.engine_factory import GossipSupport
-from gossip_hvd.adapter.host_reduction import starting_nccl
+from gossip_hvd.adapter.host_reduction import avoids_fusion, starting_nccl
 from gossip_hvd.adapter.model import Callbacks, Model
 from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.option_facts import facts_of
@@ -592,8 +592,8 @@ class VariablesTraining:
         """Return ``how`` with the operations' names and the groups for these variables."""
         names = tuple(self._labels[place] for place in places)
         weight = sample_weight_of(self.model.session).constant(traced=self.framework.tracing())
-        avoids_fusion = self.framework.is_deterministic() and self.model.session.world.size > 2
-        in_order = self._in_order or avoids_fusion  # Fusion decides the order of a sum's terms.
+        ranks = self.model.host.all_ranks or self.how.process_set
+        in_order = self._in_order or (self.framework.is_deterministic() and avoids_fusion(ranks))
         how = replace(self.how, names=names, in_order=in_order, weight=weight)
         if isinstance(self.how.groups, int):
             return how

@@ -18,6 +18,7 @@ from typing import Any, Protocol, cast
 import torch
 
 from gossip_hvd.adapter.effects import is_own_compressor
+from gossip_hvd.adapter.host_reduction import avoids_fusion
 from gossip_hvd.advice import name_of
 from gossip_hvd.buffer.device import DeviceStep
 from gossip_hvd.buffer.layout import MAX_BUCKET, bucket_bytes
@@ -133,7 +134,7 @@ class NodeReduction:
             is_own_compressor(options.compression) and reducers.world_size > 1
         )
         self._packing = Packing(options.compression, sharded=reducers.sharded)
-        self.is_private = self._has_all_reduced = False
+        self.is_private = self._has_all_reduced = self._avoids_fusion = False
         self._not_in_fp16: set[int] = set()  # in the present reduction
         self._reduced: dict[int, torch.Tensor | None] = {}
         self._averaged = AveragedGradients(reducers.scales)
@@ -183,6 +184,8 @@ class NodeReduction:
         host, before = self._reducers.begin(), self._host
         self._host = host
         self._process_set = self._reducers.all_ranks if host else self._reducers.process_set
+        is_asked_for = torch.are_deterministic_algorithms_enabled() and not self.options.as_ddp
+        self._avoids_fusion = is_asked_for and avoids_fusion(self._process_set)
         if (host is None) != (before is None):
             self._bundle_again()
             self.forget_kinds()
@@ -367,15 +370,6 @@ class NodeReduction:
             return False
         # A later hook of the program may read or change the gradient.
         return not compat.with_later_hooks(bundle.members, self.hooked)
-
-    @property
-    def _avoids_fusion(self) -> bool:
-        """Whether bundles are reduced one by one after backward, for a script's determinism.
-
-        Horovod fuses what is ready at one time, which decides the order of three or more terms.
-        """
-        is_asked_for = torch.are_deterministic_algorithms_enabled() and not self.options.as_ddp
-        return is_asked_for and self._process_set is not None and self._process_set.size() > 2
 
     def _launch_early(self, bundle: Bundle) -> None:
         """These gradients are complete during backward."""
