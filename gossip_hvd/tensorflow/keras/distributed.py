@@ -39,11 +39,7 @@ from gossip_hvd.tensorflow.keras.skipping import with_shared_overflow
 from gossip_hvd.tensorflow.keras.steps import COMPUTING, STEPS, Keras3Step, plain_copy
 from gossip_hvd.tensorflow.keras.unaveraged import step_of, stepping
 from gossip_hvd.tensorflow.keras.versions import ops, version_of
-from gossip_hvd.tensorflow.keras.weight_copies import (
-    copies_of,
-    needs_its_weights_kept,
-    refuse_overwriting,
-)
+from gossip_hvd.tensorflow.keras.weight_copies import copies_of, refuse_overwriting
 from gossip_hvd.tensorflow.keras.xla import defer_step, run_update, split_if_compiled
 from gossip_hvd.tensorflow.keras.xla_choice import postpone_choice, save_choice
 
@@ -229,7 +225,7 @@ class Distributed(_Base):  # type: ignore[misc]
                 refuse_overwriting(self, self._gossip_adapter)
             named = [(name_of(v), v) for v in variables]
             history = history_of(self, self._gossip_adapter.framework, variables)
-            copies = copies_of(self) if needs_its_weights_kept(self._gossip_adapter) else []
+            copies = copies_of(self, self._gossip_adapter)
             self._gossip_adapter.begin(named, blocks_of, history, copies, earlier_blocks_of)
 
     # Copies ---------------------------------------------------------------------------------------

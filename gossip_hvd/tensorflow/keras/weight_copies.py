@@ -42,15 +42,21 @@ NEAR = 0.1
 """A copy differs from its weight by less than this part of the move."""
 
 
-def copies_of(optimizer: Any) -> list[tuple[Any, Any]]:
-    """Pairs of a variable and a copy of it, of a built optimizer and of those inside it."""
-    return [
-        (variable, copy)
-        for one in nested(optimizer)
-        for name in lists_of_copies(one)
-        for variable, copy in _pairs(one, name)
-        if copy is not None
-    ]
+def copies_of(optimizer: Any, training: VariablesTraining) -> list[tuple[Any, Any]]:
+    """Pairs of a variable and a copy of it, of a built optimizer and of those inside it.
+
+    The default mixes none and refuses nothing, but its saved states have their places.
+    """
+    if needs_its_weights_kept(training):
+        with suppress(*[ConfigError] if training.model.options.limit else []):
+            return [
+                (variable, copy)
+                for one in nested(optimizer)
+                for name in lists_of_copies(one)
+                for variable, copy in _pairs(one, name)
+                if copy is not None
+            ]
+    return []
 
 
 def lists_of_copies(optimizer: Any) -> list[str]:

@@ -66,7 +66,8 @@ class Examination:
         self.facts = OptimizerFacts(kind.__name__, why_no_mean=state.why_no_merge)
         self.behaviours: dict[int, Behaviour] = {}
         self.copies: dict[torch.Tensor, tuple[str, ...]] = {}
-        self._dry_run = functools.cache(functools.partial(_copies_in_dry_run, optimizer))
+        speaks = not (options.limit or session.current().world.rank)  # The default mixes nothing.
+        self._dry_run = functools.cache(functools.partial(_copies_in_dry_run, optimizer, speaks))
         is_known = is_stock(kind) or kind.__module__.startswith("gossip_hvd.")
         mixes = WEIGHTS in method.writes and method.needs.exchanges
         mixes = mixes and not session.current().roster.stays_alone
@@ -155,9 +156,9 @@ def _momentum_of(group: Mapping[str, Any]) -> float:
     return float(cast(float, found)) if known else 0.0
 
 
-def _copies_in_dry_run(optimizer: WrappedOptimizer, toy: Toy) -> tuple[str, ...] | None:
+def _copies_in_dry_run(optimizer: WrappedOptimizer, speaks: bool, toy: Toy) -> tuple[str, ...] | None:
     """Return the keys of the copies; None if the optimizer overwrites the weights even so."""
-    kind, speaks = optimizer.kind.__name__, session.current().world.rank == 0
+    kind = optimizer.kind.__name__
     try:
         keys = copies_to_mix(optimizer.itself, toy)
     except Exception as error:  # The class is the user's, and may need more than a toy.
