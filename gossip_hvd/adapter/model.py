@@ -431,6 +431,10 @@ class Model:
             device.reduced()
         host.follow(self.method)
 
+    def note_gradients(self, *, are_finite: bool) -> None:
+        """A range check of the host library's reduction has found this on all ranks."""
+        self.engine.not_finite.note(self.engine.reductions, is_finite=are_finite)
+
     def vote_on_gradients(
         self, number: int, find_flags: Callable[[], Array], *, has_read: bool
     ) -> Array | None:

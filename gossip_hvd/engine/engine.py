@@ -34,6 +34,7 @@ from gossip_hvd.engine.fixed_options import FixedOptions
 from gossip_hvd.engine.flights.backward import DeviceSource, Source
 from gossip_hvd.engine.loop_checks import LoopChecks
 from gossip_hvd.engine.membership import FixedNodes
+from gossip_hvd.engine.not_finite import NotFiniteGradients
 from gossip_hvd.engine.progress import Progress, Steps
 from gossip_hvd.engine.rank_context import RankContext
 from gossip_hvd.engine.rounds import RoundRunner
@@ -583,6 +584,11 @@ class Engine:
     def pending(self) -> int:
         """Completed gradient reductions whose round has not started."""
         return self.rounds.scheduler.pending
+
+    @property
+    def not_finite(self) -> NotFiniteGradients:
+        """When the gradients have ceased to be finite."""
+        return self.ctx.not_finite
 
     @property
     def reductions(self) -> int:

@@ -160,6 +160,7 @@ class GradientMean(InFlight):
         of_node = JobBallot(
             misfits=is_quantized and (node.needs_exact or is_out_of_range(buckets, node.peaks)),
             has_changed=node.has_changed,
+            has_infinite=not np.isfinite(node.peaks).all(),
             rms=node.rms,
             negated_rms=node.negated_rms,
             notes=notes,
@@ -169,6 +170,8 @@ class GradientMean(InFlight):
             turns=self._offer_collectives(),
         )
         job = yield from largest(of_node, self._rows_of_nodes)
+        if is_quantized:
+            ctx.not_finite.note(spec.plan.number, is_finite=not job.has_infinite)
 
         self._reducer.order = job.order
         self._notes = {other: job.notes[other] for other in buckets.others if spec.note.size}

@@ -42,6 +42,7 @@ class JobBallot(NamedTuple):
     Attributes:
         misfits: whether the mean must be exact.
         has_changed, rms, negated_rms: see ``NodeBallot``.
+        has_infinite: whether a gradient of a quantized round is not finite.
         notes: of the method, with a row for each node; those of other nodes are minus infinity.
         has_unjudged: see ``ErrorCheck``; empty in a measured round.
         harms, noise: see ``Verdict``; empty unless the round is measured.
@@ -50,6 +51,7 @@ class JobBallot(NamedTuple):
 
     misfits: Any
     has_changed: Any
+    has_infinite: Any
     rms: Array
     negated_rms: Array
     notes: Array

@@ -37,6 +37,7 @@ from gossip_hvd.engine.arithmetic.chunks import (
 )
 from gossip_hvd.engine.flights.late_sends import LateSends
 from gossip_hvd.engine.flights.shard_votes import ShardVotes
+from gossip_hvd.engine.not_finite import NotFiniteGradients
 from gossip_hvd.engine.weights.values import Values
 from gossip_hvd.methods.drift_correction import DriftCorrection
 from gossip_hvd.methods.plan import Round, Stage
@@ -88,6 +89,7 @@ class RankContext:
         buffers: memory for as many flights as may be under way.
         late_sends: what an earlier round has yet to send to a late receiver.
         all_reducer: keeps what the all-reduces of gradients need.
+        not_finite: when the gradients have ceased to be finite.
         rms: by which a normalized all-reduce divides the gradients.
         compact_sizes: see ``Compaction``.
         rows: those in which a relative codec quantizes the model.
@@ -131,6 +133,7 @@ class RankContext:
         self.buffers, self.late_sends = [Buffers()], LateSends()
         self.all_reducer = AllReducer(self.layout, self.cluster, self.rank, ranges)
         self.rms = RunningRms(self.layout, self.shard)
+        self.not_finite = NotFiniteGradients()
         self.compact_sizes: dict[Route, int] = {}
         self._carried: dict[tuple[str, int, str, str, str | Codec | None], list[ChunkFormat]] = {}
         self.sending.use_estimator_of(self.asking)

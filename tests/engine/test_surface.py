@@ -38,7 +38,7 @@ SURFACE = {
     # How far it is.
     *("state", "plan", "number", "pending", "reductions", "overdue", "in_step", "in_flight"),
     *("alone", "defers", "weights_pending", "edits", "edited", "unsent_bytes"),
-    *("tuner", "has_equal_replicas", "needs_merge", "replicas", "finite_vote"),
+    *("tuner", "has_equal_replicas", "needs_merge", "replicas", "finite_vote", "not_finite"),
 }
 
 EXCEPTIONS = {"observe/": {"ctx", "scheduler"}}

@@ -2,6 +2,9 @@
 
 The job goes on, as under Horovod, so its script may go back to an earlier state. The weights are
 sampled. A tensor that is infinite from the start, such as a mask before a softmax, may stay so.
+
+A gradient that is not finite need not harm a weight, since the script may skip its step. So the
+weights decide whether to warn, and the gradients only name the step.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ class FiniteWeights(Check):
 
     def start(self) -> bool:  # noqa: D102
         self._infinite: set[str] | None = None  # at the first look
+        self._finite_at = 0  # the reductions at the last look
         model = model_of(self.sampler)
         return self.sampler.chooses_method and bool(model and model.options.nan_policy == "raise")
 
@@ -33,18 +37,22 @@ class FiniteWeights(Check):
     def on_weights(self, sample: Sample) -> None:  # noqa: D102
         rows = dict(zip(sample.names, sample.values, strict=True))
         infinite = {name for name, row in rows.items() if np.isinf(row).any()}
+        if (model := model_of(self.sampler)) is None:
+            return
+        first, self._finite_at = max(1, self._finite_at), model.engine.reductions
         if self._infinite is None:
             self._infinite = infinite
-            if (model := model_of(self.sampler)) and infinite:
+            if infinite:
                 model.factory.evidence.forbid_gossip(f"{min(infinite)!r} has infinite values")
             return
         bad = {name for name, row in rows.items() if np.isnan(row).any()}
         if bad := bad | infinite - self._infinite:
+            began, when = model.engine.not_finite.began, f"one of steps {first} to {self._finite_at}"
+            when = f"the gradients of step {began}" if began >= first else when
             messages.warn(
                 self.topic,
-                f"at step {self.sampler.total}, values of {min(bad)!r} are not finite (NaN or "
-                "infinite); they may have been for some steps. Look at the data, the loss and the "
-                "learning rate.",
+                f"values of {min(bad)!r} are not finite (NaN or infinite), which began with "
+                f"{when}. Look at the data, the loss and the learning rate.",
                 where="rank_0",
             )
             self.sampler.unsubscribe(self)

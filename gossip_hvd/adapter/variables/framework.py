@@ -50,6 +50,7 @@ class NodeAverage:
             have different gradients: TensorFlow merges equal operations, such as two sums of zeros.
         routes: choose in every step whether Horovod averages over all ranks; None if it never does.
         exact: if the job has chosen fp16, the route for gradients that leave its range.
+        note_gradients: on that route, is told whether the gradients of all ranks are finite.
         fields, packs: the positions in the layout and the packs of the gradients that are averaged
             now; see ``packing.py``.
     """
@@ -68,6 +69,7 @@ class NodeAverage:
     in_order: bool = field(default=False, compare=False)
     routes: HostRoutes | None = field(default=None, compare=False, repr=False)
     exact: NodeAverage | None = field(default=None, compare=False, repr=False)
+    note_gradients: Callable[..., None] | None = field(default=None, compare=False, repr=False)
     fields: Sequence[int] = field(default=(), compare=False, repr=False)
     packs: Sequence[Pack] = field(default=(), compare=False, repr=False)
 

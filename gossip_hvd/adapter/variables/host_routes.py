@@ -41,7 +41,8 @@ class HostRoutes:
         plain = replace(how, routes=None, changing=None, process_set=all_ranks, prefix=prefix)
         if not model.host.offers_fp16:
             return [plain]
-        return [plain, replace(plain, compression=self._fp16, prefix=f"{prefix}_fp16", exact=plain)]
+        halved = replace(plain, compression=self._fp16, prefix=f"{prefix}_fp16", exact=plain)
+        return [plain, replace(halved, note_gradients=model.note_gradients)]
 
     def choose(self) -> int:
         """Begin this step's reduction, unless it has begun; return the position of its route."""

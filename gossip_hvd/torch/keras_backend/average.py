@@ -69,10 +69,14 @@ class PendingAverage:
         ]
 
     def _begin_range_check(self) -> int:
-        """Begin to count for each gradient the ranks on which it leaves the range of fp16."""
+        """Begin to count for each gradient the ranks on which it leaves the range of fp16.
+
+        One more number counts those with a gradient that is not finite.
+        """
         how = self._how
         peaks = compat.peaks([g.detach() if g.numel() else g.new_zeros(1) for g in self._tensors])
-        flags = leaves_fp16(peaks.float(), how.process_set.size(), how.predivide).float()
+        leaves = leaves_fp16(peaks.float(), how.process_set.size(), how.predivide)
+        flags = torch.cat([leaves, ~peaks.isfinite().all()[None]]).float()
         name, ranks = f"{how.prefix}_range", how.process_set
         return int(
             horovod.allreduce_async(
@@ -91,8 +95,9 @@ class PendingAverage:
         if self._handle is not None:
             reduced, self._handle = horovod.synchronize(self._handle), None
             self._tensors = self._decompressed(reduced)
-        if self._flags is not None and how.exact is not None:
-            flags, self._flags = horovod.synchronize(self._flags).tolist(), None
+        if self._flags is not None and how.exact is not None and how.note_gradients:
+            (*flags, not_finite), self._flags = horovod.synchronize(self._flags).tolist(), None
+            how.note_gradients(are_finite=not not_finite)
             misfits = [*compress(range(len(own)), flags)]
             exact = replace(how.exact, weight=1.0, factor=1.0, prefix=f"{how.prefix}_exact")
             means = PendingAverage([own[i] for i in misfits], exact).wait()

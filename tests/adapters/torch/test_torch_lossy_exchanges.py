@@ -226,9 +226,11 @@ def test_a_guard_that_cannot_start_forbids_what_it_guards(me: Rank) -> None:
 def test_a_weight_that_is_not_finite_is_named_once_under_every_all_reduce(me: Rank) -> None:
     for name in ("host", "host-fp16", "allreduce", "five-levels"):
         with scripted({0: name}):
-            run = Fit(me).train(29)
-            run.model.weight.data[5, 7] = math.nan
-            with warned(me, "at step 32, values of", "are not finite"):
+            run = Fit(me).train(19)
+            if me.rank:
+                run.model.weight.data[5, 7] = math.nan
+            when = "one of steps 1 to 3" if name in ("host", "allreduce") else "of step 20."
+            with warned(me, "are not finite", when):
                 run.train(40)
     with scripted({0: "host"}), warned(me):
         mask = nn.Parameter(torch.tensor([0.0, 0.0, -math.inf]))

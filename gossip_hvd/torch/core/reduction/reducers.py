@@ -125,6 +125,10 @@ class Reducers:
         """Whether this rank objects to rounding the present gradients."""
         return self._model.unused.needs_exact
 
+    def note_gradients(self, *, are_finite: bool) -> None:
+        """See ``Model.note_gradients``."""
+        self._model.note_gradients(are_finite=are_finite)
+
     def average_replaced(self, parameters: Sequence[torch.Tensor]) -> None:
         """Average over all ranks those gradients that differ between them; all must call."""
         average_over_all_ranks(self._session, self.prefix, parameters)

@@ -493,10 +493,13 @@ class NodeReduction:
             return
         leaves = fp16.outside_range(sent, ranks.size(), is_mean=not self._sums)
         leaves |= self._reducers.needs_exact
+        leaves = torch.cat([leaves, ~peaks.isfinite().all()[None]])
         flags, name = self._for_reduction(leaves.float()), f"{self._reducers.prefix}.outside_fp16"
         handle = hvd.allreduce_async_(flags, name=name, op=hvd.Sum, process_set=ranks)
         watched(handle, functools.partial(self._facts, sent))
-        misfits = [*compress(sent, flags.tolist())]
+        *counts, not_finite = flags.tolist()
+        self._reducers.note_gradients(are_finite=not not_finite)
+        misfits = [*compress(sent, counts)]
         self._not_in_fp16 = {id(p) for _, p in misfits}
         while self._under_way:  # Their results are not used.
             self._collect(self._under_way.popleft())
