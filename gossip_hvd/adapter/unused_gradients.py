@@ -30,12 +30,17 @@ class UnusedGradients:
         self._evidence, self.is_on = evidence, is_on
         self.steps = self._warm_ups = 0
         self._unused_at: int | None = None  # the steps before the last unused gradient
-        self._is_habit = False
+        self._is_habit, self._taped_at = False, -1
 
     @property
     def needs_exact(self) -> bool:
         """Whether this rank objects to rounding the next gradients."""
         return self._is_habit or self._unused_at == self.steps
+
+    def tape_begins(self) -> bool:
+        """A tape is about to average; returns ``needs_exact`` as it will be after ``count``."""
+        before, self._taped_at = self._taped_at, self.steps
+        return self.needs_exact or (self.is_on and before == self.steps)
 
     def stepped(self) -> None:
         """The optimizer has stepped, or a loss scaler has skipped its step."""

@@ -44,15 +44,17 @@ def average_gradients(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
     if how.sparse_as_dense:
         gradients = [tf.convert_to_tensor(g) for g in gradients]
     if how.routes is None or tf.executing_eagerly():
-        return _average_in_range(gradients, routed(how))
+        ask = how.routes and how.routes.needs_exact
+        return _average_in_range(gradients, routed(how), objects=bool(ask and ask()))
     return _average_by_route(gradients, how, how.routes)
 
 
-def _average_in_range(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
+def _average_in_range(gradients: Sequence[Any], how: NodeAverage, *, objects: bool) -> list[Any]:
     """Average now; the gradients that leave the range of the job's fp16 keep their dtype."""
     if how.exact is None or how.process_set is None:
         return _average(gradients, how)
-    misfits, result = _outside_fp16(gradients, how, how.prefix).numpy(), list(gradients)
+    misfits = _outside_fp16(gradients, how, how.prefix, objects=objects).numpy()
+    result = list(gradients)
     for route, are_misfits in ((how, False), (how.exact, True)):
         places = [i for i, misfit in enumerate(misfits) if misfit == are_misfits]
         some = replace(route, names=tuple(how.names[i] for i in places), groups=0)
@@ -61,16 +63,24 @@ def _average_in_range(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
     return result
 
 
-def _outside_fp16(gradients: Sequence[Any], how: NodeAverage, name: str) -> Any:
-    """Return for each gradient whether it leaves that range on any rank; sparse ones are exact."""
+def _outside_fp16(
+    gradients: Sequence[Any], how: NodeAverage, name: str, *, objects: bool = False
+) -> Any:
+    """Return for each gradient whether it leaves that range on any rank; sparse ones are exact.
+
+    All count as leaving it if a rank ``objects`` to rounding them.
+    """
     dense = (tf.zeros([]) if isinstance(g, tf.IndexedSlices) else _wide(g) for g in gradients)
     # ``tf.abs`` would copy each gradient.
     ends = [tf.stack([tf.reduce_max(one), -tf.reduce_min(one)]) for one in dense]
     peaks = tf.reduce_max(tf.stack([tf.cast(one, tf.float64) for one in ends]), axis=1)
     leaves = leaves_fp16(how.weight * peaks, how.process_set.size(), how.predivide)
-    flags = not_constant(tf.cast(leaves, tf.float32))
+    return _on_any_rank(leaves | objects, how, f"{name}_range")
+
+
+def _on_any_rank(flags: Any, how: NodeAverage, name: str) -> Any:
     arguments = {"op": horovod.Sum, "process_set": how.process_set, "ignore_name_scope": True}
-    return horovod.allreduce(flags, name=f"{name}_range", **arguments) > 0
+    return horovod.allreduce(not_constant(tf.cast(flags, tf.float32)), name=name, **arguments) > 0
 
 
 def _show_range_of_fp16(means: Sequence[Any], tensors: Sequence[Any], how: NodeAverage) -> Any:
@@ -92,6 +102,11 @@ def _average_by_route(gradients: Sequence[Any], how: NodeAverage, routes: HostRo
     """Trace all routes, of which each run takes one; no bundle waits for another's gradients."""
     route = tf.cast(ask_at_start(routes.key, routes.choose), tf.int32)
     branches = [(one, None) for one in routes.over_all_ranks(how)]
+    in_fp16 = branches[-1][0]
+    if routes.needs_exact and in_fp16.exact and in_fp16.process_set is not None:
+        objects = ask_at_start(routes.key, routes.needs_exact) > 0
+        vote = partial(_on_any_rank, objects, in_fp16, _unique(f"{in_fp16.prefix}_objects"))
+        route = tf.where(tf.cond(route == FP16, vote, lambda: tf.constant(False)), EXACT, route)
     if how.changing:
         weight = ask_at_start(routes.key, how.current_weight)
         branches.append((replace(how, routes=None, weight=1.0, changing=None), weight))

@@ -47,7 +47,10 @@ class FiniteWeights(Check):
             return
         bad = {name for name, row in rows.items() if np.isnan(row).any()}
         if bad := bad | infinite - self._infinite:
-            began, when = model.engine.not_finite.began, f"one of steps {first} to {self._finite_at}"
+            began, when = (
+                model.engine.not_finite.began,
+                f"one of steps {first} to {self._finite_at}",
+            )
             when = f"the gradients of step {began}" if began >= first else when
             messages.warn(
                 self.topic,

@@ -27,11 +27,14 @@ class HostRoutes:
 
     Attributes:
         key: the model's.
+        needs_exact: of a tape, returns whether this rank objects to fp16 in the reduction that
+            begins; it must be called once in each. None for an optimizer, which uses all gradients.
     """
 
     def __init__(self, model: Model, fp16: Any) -> None:
         self._model, self._fp16 = model, fp16
         self.key = model.key
+        self.needs_exact = model.unused.tape_begins if model.steps_later else None
 
     def over_all_ranks(self, how: NodeAverage) -> list[NodeAverage]:
         """Return the first routes; on these no gradient is weighed by its node's size."""

@@ -191,7 +191,8 @@ def test_a_tape_judges_its_optimizer_and_counts_the_steps_that_a_scaler_skips(me
     if hasattr(keras.optimizers, "Adafactor"):
         with slow_link(*SLOW):
             loop = TapeLoop(me, keras.optimizers.Adafactor()).train(STEPS)
-        assert choice_of(loop.adapter) == "host-fp16"
+            assert choice_of(loop.adapter) == "host-fp16"
+            assert [loop.is_next_exact() for _ in range(3)] == [False, True, True]
 
 
 @on_ranks(GRAPH)

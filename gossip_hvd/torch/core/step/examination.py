@@ -156,7 +156,9 @@ def _momentum_of(group: Mapping[str, Any]) -> float:
     return float(cast(float, found)) if known else 0.0
 
 
-def _copies_in_dry_run(optimizer: WrappedOptimizer, speaks: bool, toy: Toy) -> tuple[str, ...] | None:
+def _copies_in_dry_run(
+    optimizer: WrappedOptimizer, speaks: bool, toy: Toy
+) -> tuple[str, ...] | None:
     """Return the keys of the copies; None if the optimizer overwrites the weights even so."""
     kind = optimizer.kind.__name__
     try:
