@@ -25,6 +25,14 @@ def is_switched_off(options: Mapping[str, Any], segments: Segments) -> bool:
     return is_asked_for and may_hand_to_horovod(options, segments)
 
 
+def tell_of_handing_over(reason: object) -> None:
+    """Say once that Horovod's own optimizer or tape serves a script that this library cannot."""
+    text = (
+        f"Horovod itself averages these gradients, so nothing is accelerated. The cause: {reason}"
+    )
+    messages.inform(f"left to horovod: {reason}", text, where="rank_0", once=True)
+
+
 def tell_of_horovods_own(optimizer: object, adapter: str) -> None:
     """Say once that an optimizer of Horovod's own steps, which this library has not made."""
     if not session.current().roster.stays_alone and setting("METHOD") != BASELINE:

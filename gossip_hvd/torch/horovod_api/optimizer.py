@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import warnings
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any, cast
 
 import horovod.torch as horovod
@@ -19,8 +20,14 @@ from gossip_hvd.adapter.options import (
     specified,
     with_shared_options,
 )
-from gossip_hvd.adapter.subsets import is_switched_off, may_hand_to_horovod, require_plain_horovod
+from gossip_hvd.adapter.subsets import (
+    is_switched_off,
+    may_hand_to_horovod,
+    require_plain_horovod,
+    tell_of_handing_over,
+)
 from gossip_hvd.buffer.blocks import BLOCKS, Segments
+from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import waiting
 from gossip_hvd.job import session
 from gossip_hvd.methods import Method
@@ -101,7 +108,8 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         options: those of the method, such as ``peers``, ``topology`` and ``period``.
 
     Returns:
-        The same optimizer; for some of the ranks a new one without state, as under Horovod.
+        The same optimizer. Where it is Horovod's own, it is a new one without state: for some of
+        the ranks, for Adasum, and for a class whose steps this library cannot follow.
 
     Raises:
         ConfigError: for unknown names and options, and on every rank for settings that differ
@@ -129,34 +137,39 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
     )
     unused = find_unused_parameters or None
     ours = specified(method=method, weight_copies=weight_copies, find_unused_parameters=unused)
-    is_adasum = op == horovod.Adasum and may_hand_to_horovod(options | ours, segments)
-    is_left = not has_step_hooks(optimizer) and is_switched_off(options | ours, segments)
-    if not is_left:
-        require_plain(optimizer)
-    if is_adasum or is_left or not is_world(process_set):
-        require_plain_horovod(options | ours, segments)
-        ranks = horovod.global_process_set if is_world(process_set) else process_set
-        if 0 not in (ranks.ranks or ()):  # Horovod would broadcast the groups from rank 0.
-            num_groups, groups = 0, None
-        how = compression, backward_passes_per_step, op, gradient_predivide_factor, num_groups
-        return _of_horovod(optimizer, ranks, named_parameters, *how, groups, sparse_as_dense)
-    require_reducible(horovod, op, gradient_predivide_factor, backward_passes_per_step)
-    dtensors.reshard(dtensors.fsdp_modules())
+    may_hand_over = may_hand_to_horovod(options | ours, segments)
+    is_off = is_switched_off(options | ours, segments)
     given_names = None if named_parameters is None else list(named_parameters)
-    named = named_of(optimizer, given_names)
-    reduction = ReductionOptions(
-        compression,
-        backward_passes_per_step,
-        op,
-        gradient_predivide_factor,
-        sparse_as_dense,
-        _groups_of(named, num_groups, groups),
-        find_unused_parameters=bool(find_unused_parameters),
+    how = compression, backward_passes_per_step, op, gradient_predivide_factor
+    horovods = partial(
+        _of_horovod, optimizer, given_names, *how, num_groups, groups, sparse_as_dense
     )
-    offered = given_names or []
-    distribute(
-        TorchGossip, optimizer, named, offered, reduction, method, segments, weight_copies, options
-    )
+    if not is_world(process_set):
+        require_plain(optimizer)
+        require_plain_horovod(options | ours, segments)
+        return horovods(process_set=process_set)
+    if op == horovod.Adasum and may_hand_over:
+        return horovods()
+    try:
+        require_plain(optimizer)
+        require_reducible(horovod, op, gradient_predivide_factor, backward_passes_per_step)
+        dtensors.reshard(dtensors.fsdp_modules())
+        named = named_of(optimizer, given_names)
+        reduction = ReductionOptions(
+            *how,
+            sparse_as_dense,
+            _groups_of(named, num_groups, groups),
+            find_unused_parameters=bool(find_unused_parameters),
+            is_switched_off=is_off,
+        )
+        offered = given_names or []
+        arguments = reduction, method, segments, weight_copies, options
+        distribute(TorchGossip, optimizer, named, offered, *arguments)
+    except ConfigError as refusal:  # All ranks raise it.
+        if not (is_off or (may_hand_over and not has_step_hooks(optimizer))):
+            raise
+        tell_of_handing_over(refusal)
+        return horovods()
     vars(optimizer).update(  # Horovod's attributes
         op=op,
         gradient_predivide_factor=gradient_predivide_factor,
@@ -166,11 +179,16 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
     return optimizer
 
 
-def _of_horovod(optimizer: Any, process_set: Any, *arguments: Any) -> torch.optim.Optimizer:
+def _of_horovod(
+    optimizer: Any, *arguments: Any, process_set: Any = horovod.global_process_set
+) -> torch.optim.Optimizer:
     """Return Horovod's optimizer for the ranks of a process set, with its waits watched."""
     stop_watching()
-    members = known_to_horovod(process_set)
-    wrapped = horovod.DistributedOptimizer(optimizer, *arguments, process_set=members)
+    *first, num_groups, groups, sparse_as_dense = arguments
+    if 0 not in (process_set.ranks or ()):  # Horovod would broadcast the groups from rank 0.
+        num_groups, groups = 0, None
+    last = num_groups, groups, sparse_as_dense, known_to_horovod(process_set)
+    wrapped = horovod.DistributedOptimizer(optimizer, *first, *last)
     facts = session.current().waits_for(process_set.ranks, "average gradients", travels=True)
     unwatched = wrapped.synchronize
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import os
 import re
 import time
@@ -325,6 +326,28 @@ class Tripling(horovod.Compression.none):
     decompress = staticmethod(lambda tensor, _: tensor / 3)
 
 
+WITH_MOMENTUM = functools.partial(torch.optim.SGD, momentum=0.9)
+
+
+def freeze_another_layer(me, script):
+    script.model[me.rank].requires_grad_(False)
+
+
+def freeze_on_one_rank(me, script):
+    script.model[0].requires_grad_(not me.rank)
+
+
+def append_local(me, script):
+    script.model.append(nn.LayerNorm(32))
+    script.optimizer.param_groups[0]["params"] += script.model[-1].parameters()
+
+
+def convert(me, script):
+    script.model.to(torch.float64)
+    script.optimizer.state.clear()
+    script.dtype = torch.float64
+
+
 @on_ranks([Job(2)], bare=True)
 def test_the_baseline_has_horovods_bits_also_on_a_long_link(me: Rank) -> None:
     def trained(library, kind=torch.optim.SGD, *, start=0.0, **how):
@@ -342,7 +365,40 @@ def test_the_baseline_has_horovods_bits_also_on_a_long_link(me: Rank) -> None:
             for how in ({}, *cases, {"start": 0.1 * me.rank}):
                 assert torch.equal(trained(hvd, **how), trained(horovod, **how)), how
         assert Script(me).train(2).optimizer.gossip.round == 2
+        for change in (freeze_another_layer, freeze_on_one_rank, append_local, convert):
+            ours, theirs = (Script(me, WITH_MOMENTUM, one).train(2) for one in (hvd, horovod))
+            for script in (ours, theirs):
+                change(me, script)
+                script.train(34)
+            assert torch.equal(ours.weights, theirs.weights), change
+            assert ours.optimizer.gossip.round == 36
+        unlike = (torch.optim.SGD, torch.optim.Adam)[me.rank]  # Our optimizer refuses that.
+        assert torch.equal(trained(hvd, unlike), trained(horovod, unlike))
         hvd.shutdown()
+
+
+@on_ranks([Job(2, "world")])
+def test_the_baseline_resumes_a_checkpoint_of_the_default_with_a_frozen_layer(me: Rank) -> None:
+    old, path = Script(me).train(1), me.new_path()
+    old.model[0].requires_grad_(False)
+    hvd.save_checkpoint(path, model=old.train(1).model, optimizer=old.optimizer)
+    with mock.patch.dict(os.environ, GOSSIP_HVD_METHOD="baseline"):
+        new = Script(me)
+    new.model[0].requires_grad_(False)
+    hvd.restore(path, model=new.model, optimizer=new.optimizer)
+    new.random.set_state(old.random.get_state())
+    assert torch.equal(new.train(1).weights, old.train(1).weights)
+
+
+@on_ranks([Job(2, "world")])
+def test_the_default_runs_a_class_that_it_cannot_follow_and_unequal_passes(me: Rank) -> None:
+    passes = 1 + me.rank
+    for how in ({"kind": Holding}, {}):
+        both = (
+            Script(me, library=one, backward_passes_per_step=passes, **how)
+            for one in (horovod, hvd)
+        )
+        assert torch.equal(*(script.train(3, passes).weights for script in both)), how
 
 
 @on_ranks([Job(2)])

@@ -25,7 +25,10 @@ from gossip_hvd.torch.core.reduction.shards import Shards, shards_by_name
 
 @dataclass(frozen=True)
 class ReductionOptions:
-    """Horovod's own arguments, with Horovod's meaning, inside the node; the last two are DDP's."""
+    """Horovod's own arguments, with Horovod's meaning, inside the node; then two of DDP's.
+
+    With ``is_switched_off``, parameters are averaged as they were when the optimizer was wrapped.
+    """
 
     compression: Any
     backward_passes_per_step: int
@@ -35,6 +38,7 @@ class ReductionOptions:
     groups: tuple[tuple[str, ...], ...] = ()
     as_ddp: bool = False
     find_unused_parameters: bool = False
+    is_switched_off: bool = False
 
     @property
     def arithmetic(self) -> dict[str, Any]:

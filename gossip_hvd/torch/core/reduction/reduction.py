@@ -67,6 +67,9 @@ SMALLEST_BUCKET = 4 << 20
 class Listener(Protocol):
     """Is told when a reduction begins and ends."""
 
+    def keeps_frozen(self, parameter: torch.Tensor) -> bool:
+        """Return whether a frozen parameter still gets the mean gradient, as under Horovod."""
+
     def begins(self) -> None:
         """A backward pass begins that ends with a reduction."""
 
@@ -142,6 +145,7 @@ class NodeReduction:
         self._complete = False  # whether what is in ``grad`` has been reduced
         self.passes = options.backward_passes_per_step
         self._listener = weakref.ref(listener)  # it keeps this
+        self._is_kept = weakly(listener.keeps_frozen)
         self._use(bundles_of(named, options.groups, self._bundle_bytes(named), reducers.cuts))
         self._unhooked = [p for _, p in named]
         is_plain = self._process_set is not None and not self._has_own_compressor
@@ -557,7 +561,7 @@ class NodeReduction:
         for bundle in self._bundles:
             if bundle.launched:
                 continue
-            wanted = {id(p) for _, p in bundle.members if p.requires_grad}
+            wanted = {id(p) for _, p in bundle.members if p.requires_grad or self._is_kept(p)}
             if wanted and not wanted & but:
                 yield bundle
 
@@ -572,7 +576,8 @@ class NodeReduction:
         """
         if not self._unknown or self._is_joined_in_horovod:
             return None
-        asked = [(n, p) for n, p in self._members if p.requires_grad and id(p) in self._unknown]
+        asked = [(n, p) for n, p in self._members if id(p) in self._unknown]
+        asked = [(n, p) for n, p in asked if p.requires_grad or self._is_kept(p)]
         if not asked:
             return None
         known = {key: sparse.DENSE + dims for key, dims in self._sparse.items()}
@@ -614,7 +619,7 @@ class NodeReduction:
 
     def _launch(self, bundle: Bundle) -> None:
         """Start to reduce; a gradient that this rank did not compute counts as zero."""
-        members = [member for member in bundle.members if member[1].requires_grad]
+        members = [(n, p) for n, p in bundle.members if p.requires_grad or self._is_kept(p)]
         gradients = self._gradients(members)
         if bundle.sharded and members:
             gradients = [_without_partial_sums(members[0][1])]

@@ -85,6 +85,7 @@ class Training:
         self._examination, copies = examination, WeightCopies(optimizer, examination)
         self._examine_steps()
         self.parameters = TrainedParameters(model, optimizer, named, segments, copies, rates)
+        self.parameters.keeps_frozen = options.is_switched_off
         layout = self.parameters.layout()  # It may be refused: then older optimizers lose nothing.
         _take_over(self.parameters.names, name_of("DistributedOptimizer"))
         self.sampler, self.checks = observe_steps(model)
@@ -128,6 +129,10 @@ class Training:
         return weights_to_compare(
             {n: p for p, n in self.parameters.names.items() if p in exchanged}
         )
+
+    def keeps_frozen(self, parameter: torch.Tensor) -> bool:
+        """Return whether a frozen parameter still gets the mean gradient, as under Horovod."""
+        return id(parameter) in self.parameters.kept
 
     # The events of a step, in their order ------------------------------------------------------
 
@@ -397,6 +402,8 @@ class Training:
 
     def _refuse_wrong_step(self, closure: Closure | None) -> None:
         mistakes.refuse_nesting(self.model.base_method, closure=closure is not None)
+        if self.reduction.options.is_switched_off:  # Horovod lets each rank train those by itself.
+            return
         mistakes.refuse_unknown(self.optimizer.groups, self.parameters.known)
         if len(self.parameters.known) > len(self.parameters.names):
             trained = {id(p) for one in trainings(running()) for p in one.parameters.names}

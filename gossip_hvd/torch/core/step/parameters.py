@@ -61,7 +61,7 @@ def _same_layers_advice() -> str:
     return (
         "Freeze and unfreeze the same ones on all ranks: "
         f"{name_of('hvd.broadcast_object')} your choice."
-    )
+    ) + either(horovod=" With GOSSIP_HVD_METHOD=baseline, ranks may freeze other ones.", attach="")
 
 
 class TrainedParameters:
@@ -72,6 +72,9 @@ class TrainedParameters:
         offered: all names that the user gave, also of parameters that the optimizer may yet get.
         known: ids of all parameters that it trains, and of those that another one has taken over.
         exchanged: those that required a gradient when the engine was built.
+        keeps_frozen: whether those stay exchanged when they are frozen, with gradients of zero.
+            That is Horovod's rule, under which ranks may freeze different ones.
+        kept: the ids of those that do.
         resting: whether there are none; then steps make no rounds.
         copies: those that the optimizer keeps of them.
         sharding: which part of each this rank exchanges; None if the model is not sharded.
@@ -82,6 +85,8 @@ class TrainedParameters:
     """
 
     offered: Sequence[Named] = ()
+    keeps_frozen = False
+    kept: frozenset[int] = frozenset()
 
     def __init__(
         self,
@@ -120,9 +125,12 @@ class TrainedParameters:
         unnamed = fields[0].name.startswith("allreduce.noname")
         return layout_of(fields, self._segments, None if unnamed else finder)
 
+    def _trains(self, parameter: torch.Tensor) -> bool:
+        return parameter.requires_grad or id(parameter) in self.kept
+
     def _laid_out(self) -> dict[str, torch.Tensor]:
         """Those that are trained; while none is, all that could be, since an engine needs some."""
-        trained = {name: p for p, name in self.names.items() if p.requires_grad}
+        trained = {name: p for p, name in self.names.items() if self._trains(p)}
         return trained or {n: p for p, n in self.names.items() if p.dtype in (*NAMES, *COMPLEX)}
 
     def build(self, layout: Layout, state: Mapping[str, Any] | None = None) -> None:
@@ -145,7 +153,7 @@ class TrainedParameters:
         model.build(layout, memory, GossipSupport(overlaps), [self._earlier_layout()], state)
         self._is_built = True
         self._memory = memory
-        self._unfrozen = [p.requires_grad for p in self.names]
+        self._unfrozen = [*map(self._trains, self.names)]
         self.of_fields = [copies[n].parameter if n in copies else by_name[n] for n in names]
         self._gradients: ReadyGradients | None = None
         self._predictions: ReadyGradients | None = None
@@ -161,13 +169,14 @@ class TrainedParameters:
             if found and model.corrects_lr:
                 found.read_groups = self._rates.groups_by_parameter
         parameters = [by_name[n] for n in names if n in by_name]
-        self.exchanged = {p for p in parameters if p.requires_grad}
+        self.exchanged = {p for p in parameters if self._trains(p)}
+        self.kept = frozenset(map(id, self.exchanged if self.keeps_frozen else ()))
         self.resting = not self.exchanged
         places = {(len(parameters) - 1) * i // (SAMPLED - 1) for i in range(SAMPLED)}
         self._sampled, self.state_loaded = [parameters[i] for i in sorted(places)], False
         self.remember()
         for p in self.exchanged if model.options.progress == "hooks" else ():
-            if id(p) not in self.polling:
+            if id(p) not in self.polling and p.requires_grad:
                 self.polling[id(p)] = compat.after_accumulating(p, weakly(self._poll))
 
     @property
@@ -201,14 +210,15 @@ class TrainedParameters:
     @property
     def changed(self) -> bool:
         """Whether parameters were added, frozen or unfrozen since the engine was built."""
-        return self._unfrozen != [p.requires_grad for p in self.names]
+        kept = self.kept  # Each step asks, so ``_trains`` is not called.
+        return self._unfrozen != [p.requires_grad or id(p) in kept for p in self.names]
 
     def rebuild(self) -> None:
         """Make the engine anew if parameters were added, frozen or unfrozen; on all ranks."""
         if not self.changed:
             return
         self._model.drain()
-        facts = {f"parameter {n!r}": p.requires_grad for p, n in self.names.items()}
+        facts = {f"parameter {n!r}": self._trains(p) for p, n in self.names.items()}
         require_agreement(self._model.session.world, self._changes(), facts, _same_layers_advice())
         self.build(self.layout())
 
@@ -217,7 +227,7 @@ class TrainedParameters:
         changed = [
             f"{'trains' if p.requires_grad else 'freezes'} {name!r}"
             for p, name in self.names.items()
-            if p.requires_grad != (p in self.exchanged)
+            if self._trains(p) != (p in self.exchanged)
         ]
         more = f" and {len(changed) - NAMED} more" if len(changed) > NAMED else ""
         listed = ", ".join(changed[:NAMED]) or "trains the same"
@@ -228,13 +238,16 @@ class TrainedParameters:
 
         Returns whether it has. Unlike ``rebuild`` it changes no weight, since they were loaded.
         """
+        kept, self.kept = self.kept, frozenset()  # The job that has saved it may have kept none.
         layout = self.layout()
         saved = f"{state.get('layout')}" if isinstance(state, Mapping) else ""
         fits = self.changed and saved in map(fingerprint, (layout, self._earlier_layout()))
         if gather_if_different(self._model.session.world, fits and saved, "saved layouts"):
-            return False
+            fits = False
         if fits:
             self.build(layout, state)
+        else:
+            self.kept = kept
         return fits
 
     def add(self, new: Sequence[torch.Tensor]) -> list[Named]:

@@ -83,9 +83,8 @@ class TorchGossip(Gossip):
         method = examination.facts.fit_method(method)
         options = examination.facts.fit_options(options, method)
         # All ranks agree on it.
-        planned = sample_weight_of(
-            current
-        ).accumulation_differs  # Then all take equally many steps.
+        # Ranks may take equally many steps with different passes, as they may under Horovod.
+        planned = options.limit or sample_weight_of(current).accumulation_differs
         facts = {
             "method": method,
             **facts_of(options),
