@@ -59,11 +59,13 @@ from gossip_hvd.tensorflow.basics import (
 )
 from gossip_hvd.tensorflow.refused import (
     BroadcastGlobalVariablesHook as BroadcastGlobalVariablesHook,
-    PartialDistributedGradientTape as PartialDistributedGradientTape,
     SyncBatchNormalization as SyncBatchNormalization,
     broadcast_global_variables as broadcast_global_variables,
 )
-from gossip_hvd.tensorflow.tape import DistributedGradientTape as DistributedGradientTape
+from gossip_hvd.tensorflow.tape import (
+    DistributedGradientTape as DistributedGradientTape,
+    PartialDistributedGradientTape as PartialDistributedGradientTape,
+)
 from gossip_hvd.tensorflow.variables import (
     average_parameters as average_parameters,
     average_variables as average_variables,

@@ -7,7 +7,15 @@ from typing import Any
 import horovod.tensorflow as horovod
 import tensorflow as tf
 
-from gossip_hvd.adapter.options import NanPolicy, RecipeName, Timing, WireDtype, with_shared_options
+from gossip_hvd.adapter.options import (
+    NanPolicy,
+    RecipeName,
+    Timing,
+    WireDtype,
+    specified,
+    with_shared_options,
+)
+from gossip_hvd.adapter.subsets import may_hand_to_horovod, tell_of_handing_over
 from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Method
@@ -67,18 +75,21 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         num_groups: in how many groups gradients are averaged, each as one operation; 0 leaves the
             choice to the library.
         groups: in place of ``num_groups``: a number, or lists of variables that form the groups.
-        process_set: Horovod's argument; only the set of all ranks is accepted.
-        scale_local_gradients: Horovod's argument; without effect, because no gradient stays local.
+        process_set: the ranks that train with it; by default all. With fewer, which needs Keras 2,
+            the result is Horovod's own optimizer, which takes only Horovod's arguments.
+        scale_local_gradients: whether the gradients of variables that are given to its
+            ``register_local_var`` are divided by the number of ranks.
         segments: the parts of the model that have a peer each, as for the Keras adapter.
         method and the other shared options: see ``SHARED_OPTIONS`` in ``adapter/options.py``.
         gossip: the options of the method, such as ``peers``, ``topology`` and ``period``.
 
     Returns:
-        The same optimizer, which now has the attribute ``gossip``.
+        The same optimizer, which now has the attribute ``gossip``. For one of TensorFlow 1 it is
+        Horovod's own.
 
     Raises:
-        ConfigError: for an optimizer of TensorFlow 1, and for an option that is unknown, cannot
-            work here, or differs between ranks.
+        ConfigError: for an option that is unknown, cannot work here, or differs between ranks, and
+            for any with an optimizer of TensorFlow 1.
         ValueError: for arguments that Horovod refuses too.
 
     Example:
@@ -88,10 +99,31 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         >>> float(weight)  # the only rank: 3 - 0.1 * 10
         2.0
     """
+    gossip |= specified(
+        method=method,
+        recipe=recipe,
+        lr_correction=lr_correction,
+        timing=timing,
+        wire_dtype=wire_dtype,
+        bits=bits,
+        staleness=staleness,
+        nan_policy=nan_policy,
+        seed=seed,
+    )
     if isinstance(optimizer, tf.compat.v1.train.Optimizer):
-        raise ConfigError(
-            f"{type(optimizer).__name__} is an optimizer of TensorFlow 1: use one of "
-            "keras.optimizers, or DistributedGradientTape."
+        cause = f"{type(optimizer).__name__} is an optimizer of TensorFlow 1"
+        if not may_hand_to_horovod(gossip, segments):
+            raise ConfigError(
+                f"{cause}, which only Horovod serves, in scope 'world' and without a method. "
+                "Use one of keras.optimizers, or DistributedGradientTape."
+            )
+        tell_of_handing_over(f"{cause}.")
+        return horovod.DistributedOptimizer(
+            *(optimizer, name, use_locking, device_dense, device_sparse, compression),
+            *(sparse_as_dense, backward_passes_per_step, op, gradient_predivide_factor),
+            *(average_aggregated_gradients, num_groups, groups),
+            horovod.global_process_set if process_set is None else process_set,
+            scale_local_gradients,
         )
     return adapter.DistributedOptimizer(
         optimizer,
@@ -108,15 +140,6 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         groups,
         process_set,
         scale_local_gradients,
-        method=method,
         segments=segments,
-        recipe=recipe,
-        lr_correction=lr_correction,
-        timing=timing,
-        wire_dtype=wire_dtype,
-        bits=bits,
-        staleness=staleness,
-        nan_policy=nan_policy,
-        seed=seed,
         **gossip,
     )

@@ -41,16 +41,6 @@ BroadcastGlobalVariablesHook = _refused(
     "BroadcastGlobalVariablesHook",
     "is for TensorFlow 1's sessions: use broadcast_variables(model.variables, root_rank).",
 )
-PartialDistributedGradientTape = _refused(
-    "PartialDistributedGradientTape",
-    "keeps some layers local to a rank, and a node's ranks must stay equal: use "
-    "DistributedGradientTape, and another tape for the local layers.",
-)
-PartialDistributedOptimizer = _refused(
-    "PartialDistributedOptimizer",
-    "keeps some layers local to a rank, and a node's ranks must stay equal: use "
-    "DistributedOptimizer, and another optimizer for the local layers.",
-)
 SyncBatchNormalization = _refused(
     "SyncBatchNormalization",
     "is not available: use keras.layers.BatchNormalization, or "

@@ -37,17 +37,18 @@ from gossip_hvd.adapter.variables.training import VariablesTraining, Wrapping
 from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
-from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.job.first_lines import Start
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.support import why_no_tape
 from gossip_hvd.tensorflow.announcing import announce
 from gossip_hvd.tensorflow.framework import TensorFlow
-from gossip_hvd.tensorflow.host_calls import refuse_strategy_and_xla
+from gossip_hvd.tensorflow.host_calls import must_stay_in_graph, refuse_strategy_and_xla
 from gossip_hvd.tensorflow.keras.arguments import node_average
 from gossip_hvd.tensorflow.keras.checked_steps import taped
+from gossip_hvd.tensorflow.keras.local_variables import LocalVariables, weights_of
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
 from gossip_hvd.tensorflow.keras.unaveraged import mark_averaged
+from gossip_hvd.tensorflow.operations.allreduce import allreduce
 from gossip_hvd.tensorflow.variable_memory import native
 from gossip_hvd.tensorflow.variables import average_existing
 
@@ -100,7 +101,8 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
         groups: in place of ``num_groups``: a number, or lists of variables that form the groups.
         process_set: the ranks that train these variables; by default all. With fewer, the result
             is Horovod's own tape, which takes only Horovod's arguments.
-        scale_local_gradients: Horovod's argument; only Horovod's own tape uses it.
+        scale_local_gradients: whether the gradients of variables that are given to its
+            ``register_local_source`` are divided by the number of ranks.
         segments: the parts of the model that are exchanged with different nodes: ``"blocks"`` for
             the model's own blocks, ``"one"`` for the whole model, a number of equally large parts,
             a function from a variable's path to the name of its segment, or a dict from names of
@@ -157,15 +159,71 @@ def DistributedGradientTape(  # noqa: N802, D417 - Horovod's name; see the decor
     gradtape.__class__ = _distributed(type(gradtape))  # type: ignore[arg-type]
     ignored = names_given(device_dense=device_dense, device_sparse=device_sparse)
     gradtape._wrapping = Wrapping(chosen, engine, segments, how, ignored=ignored)
-    gradtape._start = start
+    gradtape._start, gradtape._local = start, LocalVariables(scales=scale_local_gradients)
+    gradtape._averages_tensors = is_switched_off(ours, segments)
+    gradtape.process_set, gradtape.scale_local_gradients = process_set, scale_local_gradients
     return gradtape
 
 
+def PartialDistributedGradientTape(  # noqa: N802 - Horovod's name
+    gradtape: tf.GradientTape,
+    device_dense: str = "",
+    device_sparse: str = "",
+    compression: Any = horovod.Compression.none,
+    sparse_as_dense: bool = False,
+    op: Any = horovod.Average,
+    gradient_predivide_factor: float = 1.0,
+    num_groups: int = 0,
+    groups: Any = None,
+    process_set: Any = None,
+    local_layers: Any = None,
+    scale_local_gradients: bool = True,
+    **options: Any,
+) -> tf.GradientTape:
+    """Make a ``DistributedGradientTape`` that leaves the gradients of some layers to each rank.
+
+    Args:
+        gradtape: see ``DistributedGradientTape``.
+        device_dense: likewise.
+        device_sparse: likewise.
+        compression: likewise.
+        sparse_as_dense: likewise.
+        op: likewise.
+        gradient_predivide_factor: likewise.
+        num_groups: likewise.
+        groups: likewise.
+        process_set: likewise.
+        local_layers: a built layer, or several, whose gradients are not averaged.
+        scale_local_gradients: whether these gradients are divided by the number of ranks.
+        options: the other arguments of ``DistributedGradientTape``.
+
+    Returns:
+        The result of ``DistributedGradientTape``.
+
+    Example:
+        >>> layer = tf.keras.layers.Dense(1)
+        >>> with tf.GradientTape() as tape:
+        ...     loss = tf.reduce_sum(layer(tf.ones((3, 2))))
+        >>> tape = hvd.PartialDistributedGradientTape(tape, local_layers=layer)
+        >>> tape.gradient(loss, layer.bias).numpy().tolist()
+        [3.0]
+    """
+    local = weights_of(local_layers)
+    first = gradtape, device_dense, device_sparse, compression, sparse_as_dense, op
+    last = gradient_predivide_factor, num_groups, groups, process_set, scale_local_gradients
+    tape = DistributedGradientTape(*first, *last, **options)
+    for variable in local:
+        tape.register_local_source(native(variable))
+    return tape
+
+
 def _is_left_to_horovod(op: Any, options: dict[str, Any], segments: Segments) -> bool:
-    """Return whether a tape over all ranks is Horovod's own, which cannot weigh unequal batches."""
+    """Return whether a tape over all ranks is Horovod's own, since ours would refuse it."""
     if op == horovod.Adasum:
         return may_hand_to_horovod(options, segments)
-    return is_switched_off(options, segments) and not sample_weight_of(session.current()).user
+    is_in_session = not tf.compat.v1.executing_eagerly_outside_functions()
+    is_refused = is_in_session or must_stay_in_graph() or tf.distribute.has_strategy()
+    return is_refused and is_switched_off(options, segments)
 
 
 def _taking_keras_variables(tape: Any) -> Any:
@@ -187,44 +245,48 @@ class _Distributed:
 
     _wrapping: Wrapping
     _start: Start
+    _local: LocalVariables
+    _plain = _averages_tensors = False
 
     @tf.autograph.experimental.do_not_convert  # type: ignore[untyped-decorator]
     def gradient(self, target: Any, sources: Any, *args: Any, **kwargs: Any) -> Any:
         """Compute gradients, average those of variables, and mix the variables with other nodes.
 
-        Gradients of tensors, such as an input, are this rank's own.
+        Gradients of tensors, such as an input, are this rank's own, except under the baseline.
         """
         kwargs.pop("use_generic_names", None)  # Horovod's; our names are equal on all ranks.
         flat_sources = tf.nest.flatten(sources, expand_composites=False)
-        of_variables = {i: source for i, source in enumerate(flat_sources) if _is_variable(source)}
-        averaging = bool(of_variables) and not getattr(self, "_plain", False)
-        if averaging:
+        places = [i for i, source in enumerate(flat_sources) if _is_variable(source)]
+        if places and not self._plain:
             refuse_strategy_and_xla()
         gradients = super().gradient(target, sources, *args, **kwargs)  # type: ignore[misc]
-        if not averaging:
+        if self._plain or not (places or self._averages_tensors):
             return gradients
-        flat = tf.nest.flatten(gradients, expand_composites=False)
-        variables = list(of_variables.values())
-        training = _training_of(variables, self._wrapping, self._start)
-        averaged = average_and_exchange(training, [flat[i] for i in of_variables], variables)
-        for i, gradient in zip(of_variables, averaged, strict=True):
-            flat[i] = gradient
-        return tf.nest.pack_sequence_as(sources, flat)
+        flat, how = tf.nest.flatten(gradients, expand_composites=False), self._wrapping.how
+
+        def average(own: list[Any], variables: list[Any]) -> list[Any]:
+            training = _training_of(variables, self._wrapping, self._start)
+            return average_and_exchange(training, own, variables)
+
+        given = [flat[i] for i in places], [flat_sources[i] for i in places]
+        found = dict(zip(places, self._local.averaged(average, *given), strict=True))
+        for i, gradient in enumerate(flat):
+            is_open = i not in found and gradient is not None
+            if self._averages_tensors and is_open:
+                found[i] = allreduce(gradient, compression=how.compression, op=how.op)
+        return tf.nest.pack_sequence_as(sources, [found.get(i, g) for i, g in enumerate(flat)])
 
     def get_local_and_global_gradients(self, target: Any, sources: Any, *a: Any, **k: Any) -> Any:
-        """Horovod's two lists of sources with their gradients; no source is local here."""
-        return [], list(zip(sources, self.gradient(target, sources, *a, **k), strict=True))
+        """Return two lists of sources with their gradients: the local ones, and the others."""
+        found: dict[bool, list[Any]] = {True: [], False: []}
+        for source, gradient in zip(sources, self.gradient(target, sources, *a, **k), strict=True):
+            found[_is_variable(source) and source in self._local].append((source, gradient))
+        return found[True], found[False]
 
     def register_local_source(self, source: Any) -> None:
-        """Refused: the ranks of a node hold equal variables.
-
-        Raises:
-            ConfigError: says what to do instead.
-        """
-        raise ConfigError(
-            "register_local_source keeps a variable local to a rank, and a node's ranks must stay "
-            "equal: take the gradients of local variables from an ordinary tape."
-        )
+        """Leave the gradient of this variable to each rank."""
+        if _is_variable(source):
+            self._local.add(source)
 
     def jacobian(self, *args: Any, **kwargs: Any) -> Any:
         """TensorFlow's method, of this rank alone; it calls ``gradient`` many times."""
@@ -287,7 +349,7 @@ def _training_of(variables: list[Any], wrapping: Wrapping, start: Start) -> Vari
     """The gossip of these variables; made when the first tape computes their gradients.
 
     Raises:
-        ConfigError: if a later tape has other arguments.
+        ConfigError: if a later tape with a method has other arguments.
     """
     current, keys = session.current(), tuple(map(TensorFlow().key, variables))
     asked = {
@@ -296,6 +358,8 @@ def _training_of(variables: list[Any], wrapping: Wrapping, start: Start) -> Vari
         "gradient reduction": f"{wrapping.how}",
         "segments": "a function" if callable(wrapping.segments) else f"{wrapping.segments}",
     }
+    if wrapping.options.limit:  # No round outlasts its step, so tapes need not be alike.
+        keys += (asked["gradient reduction"],)
     for key in [k for k, (g, _) in _trainings.items() if g.model.session is not current]:
         del _trainings[key]
     if keys not in _trainings:

@@ -151,6 +151,7 @@ def average_variables(variables: Sequence[Any]) -> None:
 
     Variables that a plain optimizer trains, beside those of a distributed one, are local to their
     rank, like sharded embedding tables. They stay as they are, with a warning if they differ.
+    Those of ``register_local_var`` and ``local_layers`` stay without a warning.
 
     A layer's non-trainable weights that are no running statistics, such as a codebook, get the
     values of rank 0, with a warning. To average them, give them without any trainable variable.
@@ -169,7 +170,7 @@ def average_variables(variables: Sequence[Any]) -> None:
         >>> hvd.average_variables([weight])
     """
     current = session.current()
-    variables = without_tables(variables)
+    variables = _without_declared(without_tables(variables))
     given, buffers = variables, buffers_among(variables)
     variables = [v for i, v in enumerate(given) if i not in buffers]
     require_same_variables("average_variables", variables, **{"the buffers": sorted(buffers)})
@@ -241,6 +242,21 @@ def mark_local(variables: Iterable[Any]) -> None:
     """Note that each rank trains these variables by itself."""
     for variable in variables:
         setattr(backend_variable(variable), LOCAL, True)
+
+
+DECLARED = "_gossip_hvd_declared_local"
+"""The attribute of a variable that the script has registered as local with an optimizer or tape."""
+
+
+def declare_local(variable: Any) -> None:
+    """Note that the script means each rank to have its own values of this variable."""
+    setattr(backend_variable(variable), DECLARED, True)
+
+
+def _without_declared(variables: list[Any]) -> list[Any]:
+    """Return the variables without the declared ones, unless there are no others."""
+    shared = [v for v in variables if not hasattr(backend_variable(v), DECLARED)]
+    return shared or variables
 
 
 def _without_local(variables: Sequence[Any]) -> list[Any]:

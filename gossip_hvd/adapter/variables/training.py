@@ -17,6 +17,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
+from gossip_hvd import messages
 from gossip_hvd.adapter import iterations
 from gossip_hvd.adapter.checks.one_model import TrainedWeights, sampled
 from gossip_hvd.adapter.effects import Arguments
@@ -296,10 +297,7 @@ class VariablesTraining:
         for other in trainings(everywhere(self.model.session.world, "the optimizer's variables")):
             if any(other.trains(v) for _, v in named):
                 if other.owner != self.owner:
-                    raise ConfigError(
-                        "DistributedGradientTape and DistributedOptimizer train the same "
-                        "variables: gradients would be averaged twice. Use one of them."
-                    )
+                    self._require_harmless_repeat(other)
                 # An optimizer that trained them before: its exchange may still be in flight.
                 other.model.drain()
                 # They may also be trained in turn, such as the common part of several tasks.
@@ -339,6 +337,17 @@ class VariablesTraining:
                 self.model, self.checks, self._memory, ordered, self.how
             )
         register(self)
+
+    def _require_harmless_repeat(self, other: VariablesTraining) -> None:
+        """Warn of a tape beside an optimizer; raise ConfigError unless it only repeats a mean."""
+        text = (
+            "DistributedGradientTape and DistributedOptimizer train the same variables, which "
+            "averages their gradients twice. Use one of them."
+        )
+        is_mean = all(one.how.op == self.framework.hvd.Average for one in (self, other))
+        if not (is_mean and self.model.options.limit and other.model.options.limit):
+            raise ConfigError(text)
+        messages.warn("tape and optimizer", text, where="rank_0", once=True)
 
     # Parts of a training step; each may be traced into a graph ------------------------------------
 

@@ -23,7 +23,10 @@ from gossip_hvd.tensorflow.keras import (
 )
 from gossip_hvd.tensorflow.keras.basics import init as init, node_process_set as node_process_set
 from gossip_hvd.tensorflow.keras.loading import load_model as load_model
-from gossip_hvd.tensorflow.keras.optimizer import DistributedOptimizer as DistributedOptimizer
+from gossip_hvd.tensorflow.keras.optimizer import (
+    DistributedOptimizer as DistributedOptimizer,
+    PartialDistributedOptimizer as PartialDistributedOptimizer,
+)
 from gossip_hvd.tensorflow.keras.recalibration import (
     recalibrate_batch_norm as recalibrate_batch_norm,
 )
@@ -37,10 +40,7 @@ from gossip_hvd.tensorflow.basics import (
     add_process_set as add_process_set,
     remove_process_set as remove_process_set,
 )
-from gossip_hvd.tensorflow.refused import (
-    PartialDistributedOptimizer as PartialDistributedOptimizer,
-    broadcast_global_variables as broadcast_global_variables,
-)
+from gossip_hvd.tensorflow.refused import broadcast_global_variables as broadcast_global_variables
 from gossip_hvd.tensorflow.variables import (
     average_parameters as average_parameters,
     average_variables as average_variables,

@@ -26,6 +26,7 @@ from gossip_hvd.tensorflow.announcing import announce
 from gossip_hvd.tensorflow.keras.arguments import history_of, refuse_distribution
 from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.checked_steps import check_before_average, checked
+from gossip_hvd.tensorflow.keras.local_variables import LocalVariables
 from gossip_hvd.tensorflow.keras.merged_state import KerasOptimizerState
 from gossip_hvd.tensorflow.keras.names import blocks_of, earlier_blocks_of, name_of
 from gossip_hvd.tensorflow.keras.nesting import rate_of
@@ -36,7 +37,7 @@ from gossip_hvd.tensorflow.keras.saved_arguments import (
     note_compile_config,
 )
 from gossip_hvd.tensorflow.keras.skipping import with_shared_overflow
-from gossip_hvd.tensorflow.keras.steps import COMPUTING, STEPS, Keras3Step, plain_copy
+from gossip_hvd.tensorflow.keras.steps import COMPUTING, KEPT, STEPS, Keras3Step, plain_copy
 from gossip_hvd.tensorflow.keras.unaveraged import step_of, stepping
 from gossip_hvd.tensorflow.keras.versions import ops, version_of
 from gossip_hvd.tensorflow.keras.weight_copies import copies_of, refuse_overwriting
@@ -84,7 +85,7 @@ def wrapping_of(optimizer: Any) -> Wrapping | None:
 
 def make_ordinary(optimizer: Any) -> None:
     """The inverse of ``distribute``."""
-    for name in ("gossip", "_wrapping", "_gossip_hvd_sums"):
+    for name in ("_wrapping", *KEPT):
         vars(optimizer).pop(name, None)
     object.__setattr__(optimizer, "__class__", optimizer._original_class)
 
@@ -114,6 +115,17 @@ class Distributed(_Base):  # type: ignore[misc]
     def _gossip_adapter(self) -> VariablesTraining:
         return training_of(self.gossip)
 
+    @property
+    def _local(self) -> LocalVariables:
+        # Keras would track and save what an ordinary assignment gives an optimizer.
+        local: LocalVariables = self.__dict__.setdefault("_gossip_hvd_local", LocalVariables())
+        return local
+
+    @property
+    def scale_local_gradients(self) -> bool:
+        """Horovod's attribute: whether local gradients are divided by the number of ranks."""
+        return self._local.scales
+
     def apply_gradients(self, grads_and_vars: Iterable[Any], *args: Any, **more: Any) -> Any:
         """Update variables with averaged gradients, then exchange them with other nodes."""
         own = super().apply_gradients
@@ -136,7 +148,7 @@ class Distributed(_Base):  # type: ignore[misc]
             self.begin()
             check_update(self._gossip_adapter, grads, variables)
             announce(self._gossip_adapter, grads, variables, with_loss=self._loss is not None)
-            grads, variables = self._gossip_adapter.filled(grads, variables)
+            grads, variables = self._filled(grads, variables)
             rate = self._rate()  # of this step; a schedule changes it with the number of steps
             # The "gradient" of a scale of float8 is its next value, and stays this rank's own.
             places = [
@@ -156,6 +168,22 @@ class Distributed(_Base):  # type: ignore[misc]
                 return checked(self._gossip_adapter, self, step, every, variables, grads, due)
 
             return self._step(with_averaged, [grads[i] for i in places], trained, rate)
+
+    def _filled(self, grads: Any, variables: list[Any]) -> tuple[list[Any], list[Any]]:
+        """See ``VariablesTraining.filled``; local variables come last."""
+        if not any(variable in self._local for variable in variables):
+            return self._gossip_adapter.filled(grads, variables)
+        shared, trained, own, local = self._local.split(grads, variables)
+        shared, trained = self._gossip_adapter.filled(shared, trained)
+        return shared + own, trained + local
+
+    def _average(self, grads: list[Any], variables: list[Any], rate: list[Any]) -> list[Any]:
+        """Return the averaged gradients; local ones get the same factor for accumulated passes."""
+
+        def average(shared: list[Any], trained: list[Any]) -> list[Any]:
+            return self._gossip_adapter.average(shared, trained, *rate)
+
+        return self._local.averaged(average, grads, variables, self._wrapping.how.factor)
 
     def _exchange(self, variables: list[Any], rate: list[Any]) -> None:
         """Run the round that is due after an update of these variables with this learning rate."""
@@ -213,7 +241,8 @@ class Distributed(_Base):  # type: ignore[misc]
     def begin(self) -> None:
         """Give the gossip its variables, if it does not have them yet."""
         self.enter_job()
-        variables = version_of(self).trained(self)
+        every = version_of(self).trained(self)
+        variables = [v for v in every if v not in self._local]
         if not all(self.gossip.trains(v) for v in variables):
             # A legacy optimizer of Keras 2 takes on more variables at any time. Graphs that were
             # traced before go on with the old gossip.
@@ -224,8 +253,10 @@ class Distributed(_Base):  # type: ignore[misc]
             with step_of(self):  # Once it is built, an optimizer shows more.
                 refuse_overwriting(self, self._gossip_adapter)
             named = [(name_of(v), v) for v in variables]
-            history = history_of(self, self._gossip_adapter.framework, variables)
-            copies = copies_of(self, self._gossip_adapter)
+            history = history_of(self, self._gossip_adapter.framework, every)
+            copies = [
+                one for one in copies_of(self, self._gossip_adapter) if one[0] not in self._local
+            ]
             self._gossip_adapter.begin(named, blocks_of, history, copies, earlier_blocks_of)
 
     # Copies ---------------------------------------------------------------------------------------
@@ -252,15 +283,18 @@ class Distributed(_Base):  # type: ignore[misc]
         return super().update_step(*args, **kwargs)
 
     def register_local_var(self, var: Any) -> None:
-        """Refused: the ranks of a node hold equal variables.
+        """Let each rank train this variable with its own gradient; call it before the first step.
 
         Raises:
-            ConfigError: says what to do instead.
+            ConfigError: if the job may gossip, or has averaged this variable's gradient.
         """
-        raise ConfigError(
-            "register_local_var keeps a variable local to a rank, and a node's ranks must stay "
-            "equal: train local variables with an optimizer of their own."
-        )
+        self.enter_job()
+        if self._gossip_adapter.model.may_gossip or self.gossip.trains(var):
+            raise ConfigError(
+                "register_local_var needs a job that cannot gossip, and must precede the first "
+                "step. Name no method, or train local variables with an optimizer of their own."
+            )
+        self._local.add(var)
 
 
 def mark_held(outer: Any, *args: Any, **kwargs: Any) -> None:
@@ -279,7 +313,7 @@ def take_over(scaler: Any, *args: Any, **kwargs: Any) -> None:
     if not isinstance(inner, Distributed):
         return
     wrapping = inner._wrapping
-    moved = {n: v for n, v in vars(inner).items() if n in ("gossip", "_gossip_hvd_sums")}
+    moved = {n: v for n, v in vars(inner).items() if n in KEPT}
     make_ordinary(inner)
     distribute(scaler, wrapping)
     vars(scaler).update(moved)

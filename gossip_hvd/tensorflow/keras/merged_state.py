@@ -13,7 +13,6 @@ import numpy as np
 
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.weights.optimizer_state import Entries
-from gossip_hvd.tensorflow.keras.nesting import variables_of
 from gossip_hvd.tensorflow.keras.versions import ops, version_of
 from gossip_hvd.tensorflow.variables import dtype_name
 
@@ -26,8 +25,8 @@ class KerasOptimizerState:
 
     @property
     def variables(self) -> list[Any]:
-        """The optimizer's variables, in an order that is equal on all ranks."""
-        return variables_of(self._optimizer)
+        """The optimizer's variables that the ranks share, in an order that is equal on all."""
+        return [*self._optimizer._local.shared_state(self._optimizer)]
 
     def why_no_merge(self) -> str:
         """Return why a mean over nodes would be no valid state; empty if it would."""

@@ -6,6 +6,7 @@ class, so it loads without this library. The step itself is in ``distributed``.
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import Any
 
 import keras
@@ -20,6 +21,7 @@ from gossip_hvd.adapter.options import (
     specified,
     with_shared_options,
 )
+from gossip_hvd.adapter.subsets import require_plain_horovod
 from gossip_hvd.adapter.variables.front import training_of
 from gossip_hvd.adapter.variables.training import Wrapping
 from gossip_hvd.buffer.blocks import BLOCKS, Segments
@@ -41,6 +43,7 @@ from gossip_hvd.tensorflow.keras.distributed import (
     wrapping_of,
 )
 from gossip_hvd.tensorflow.keras.examination import examine
+from gossip_hvd.tensorflow.keras.local_variables import weights_of
 from gossip_hvd.tensorflow.keras.nesting import nested
 from gossip_hvd.tensorflow.keras.saved_arguments import texts_of
 from gossip_hvd.tensorflow.keras.versions import MULTI, version_of
@@ -101,8 +104,10 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         num_groups: in how many groups gradients are averaged, each as one operation; 0 leaves the
             choice to the library.
         groups: in place of ``num_groups``: a number, or lists of variables that form the groups.
-        process_set: Horovod's argument; only the set of all ranks is accepted.
-        scale_local_gradients: Horovod's argument; without effect, because no gradient stays local.
+        process_set: the ranks that train with it; by default all. With fewer, which needs Keras 2,
+            the result is Horovod's own optimizer, which takes only Horovod's arguments.
+        scale_local_gradients: whether the gradients of variables that are given to its
+            ``register_local_var`` are divided by the number of ranks.
         segments: the parts of the model that are exchanged with different nodes: ``"blocks"`` for
             the model's own blocks, ``"one"`` for the whole model, a number of equally large parts,
             a function from a variable's path to the name of its segment, or a dict from names of
@@ -132,6 +137,27 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
     require_eager_tensorflow(optimizer)
     watch()
     optimizer = version_of(optimizer).keras.optimizers.get(optimizer)
+    options |= specified(
+        recipe=recipe,
+        lr_correction=lr_correction,
+        timing=timing,
+        wire_dtype=wire_dtype,
+        bits=bits,
+        staleness=staleness,
+        nan_policy=nan_policy,
+        seed=seed,
+    )
+    is_for_all = process_set in (None, backend.hvd.global_process_set)
+    if not is_for_all and version_of(optimizer).major == 2:  # Under Keras 3 it averages nothing.
+        require_plain_horovod(options | specified(method=method), segments)
+        return import_module("horovod.tensorflow.keras").DistributedOptimizer(
+            *(optimizer, name, device_dense, device_sparse),
+            compression or backend.hvd.Compression.none,
+            *(sparse_as_dense, gradient_predivide_factor),
+            backend.hvd.Average if op is None else op,
+            *(backward_passes_per_step, average_aggregated_gradients, num_groups, groups),
+            *(process_set, scale_local_gradients),
+        )
     optimizer = _new_if_wrapped(optimizer)
     _make_ordinary(optimizer)
     # Horovod's arguments concern the node, ours what happens between nodes.
@@ -145,16 +171,6 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         passes=backward_passes_per_step,
         average_passes=average_aggregated_gradients,
         process_set=process_set,
-    )
-    options |= specified(
-        recipe=recipe,
-        lr_correction=lr_correction,
-        timing=timing,
-        wire_dtype=wire_dtype,
-        bits=bits,
-        staleness=staleness,
-        nan_policy=nan_policy,
-        seed=seed,
     )
     texts = texts_of(
         {
@@ -186,10 +202,63 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         chosen, engine, segments, how, backward_passes_per_step, ignored, texts, facts
     )
     distribute(optimizer, wrapping)
+    optimizer._local.scales = scale_local_gradients
     optimizer.enter_job()
     start.announce(len(current.cluster.nodes))
     warn_of_rounds_without_update(optimizer)
     return optimizer
+
+
+def PartialDistributedOptimizer(  # noqa: N802 - Horovod's name
+    optimizer: Any,
+    name: str | None = None,
+    device_dense: str = "",
+    device_sparse: str = "",
+    compression: Any = None,
+    sparse_as_dense: bool = False,
+    gradient_predivide_factor: float = 1.0,
+    op: Any = None,
+    groups: Any = None,
+    process_set: Any = None,
+    local_layers: Any = None,
+    scale_local_gradients: bool = True,
+    **options: Any,
+) -> Any:
+    """Make a ``DistributedOptimizer`` under which each rank trains some layers by itself.
+
+    Args:
+        optimizer: see ``DistributedOptimizer``.
+        name: likewise.
+        device_dense: likewise.
+        device_sparse: likewise.
+        compression: likewise.
+        sparse_as_dense: likewise.
+        gradient_predivide_factor: likewise.
+        op: likewise.
+        groups: likewise.
+        process_set: likewise.
+        local_layers: a built layer, or several, whose gradients are not averaged.
+        scale_local_gradients: whether these gradients are divided by the number of ranks.
+        options: the other arguments of ``DistributedOptimizer``.
+
+    Returns:
+        The result of ``DistributedOptimizer``.
+
+    Raises:
+        ConfigError: for local layers in a job that may gossip.
+
+    Example:
+        >>> model = keras.Sequential([keras.Input((4,)), *map(keras.layers.Dense, (3, 2))])
+        >>> model.compile(hvd.PartialDistributedOptimizer("sgd", local_layers=model.layers[0]))
+    """
+    local = weights_of(local_layers)
+    first = optimizer, name, device_dense, device_sparse, compression, sparse_as_dense
+    options |= {"groups": groups, "process_set": process_set}
+    options["scale_local_gradients"] = scale_local_gradients
+    made = DistributedOptimizer(*first, gradient_predivide_factor, op, **options)
+    for variable in local:
+        made.register_local_var(variable)
+    return made
 
 
 def _with_loss_scaling(optimizer: Any) -> Any:

@@ -9,6 +9,7 @@ import copy
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
+from functools import partial
 from importlib import import_module
 from typing import Any, NoReturn
 
@@ -37,6 +38,9 @@ _Base: Any = object
 
 COMPUTING = ("compute_gradients", "_compute_gradients", "get_gradients", "minimize")
 """The methods of Keras 2 that compute gradients; AutoGraph must leave ours alone."""
+
+KEPT = ("gossip", "_gossip_hvd_sums", "_gossip_hvd_local")
+"""The attributes in which a distributed optimizer keeps what belongs to its training."""
 
 _minimizing: ContextVar[bool] = ContextVar("minimizing", default=False)
 
@@ -104,11 +108,9 @@ class Keras3Step(_Base):  # type: ignore[misc]
         # Methods that compute with gradients, and Keras's sums, need them without the loss's scale.
         passes, scale = passes_of(self), self.loss_scale_factor or 1
         if passes == scale == 1:
-            return self._gossip_adapter.average(grads, variables, *rate)
+            return self._average(grads, variables, rate)
         if passes == 1:
-            means = self._gossip_adapter.average(
-                [ops.divide(g, scale) for g in grads], variables, *rate
-            )
+            means = self._average([ops.divide(g, scale) for g in grads], variables, rate)
             return [ops.multiply(g, scale) for g in means]
         dense = [framework().of_kind(DENSE, g, v) for g, v in zip(grads, variables, strict=True)]
         sums = [self._accumulated_gradients[self._get_variable_index(v)] for v in variables]
@@ -117,7 +119,7 @@ class Keras3Step(_Base):  # type: ignore[misc]
             means = [(s + g / scale) / passes for g, s in zip(dense, sums, strict=True)]
             for one in sums:
                 one.assign(ops.zeros_like(one))
-            means = self._gossip_adapter.average(means, variables, *rate)
+            means = self._average(means, variables, rate)
             return [g * (passes * scale) for g in means]
 
         last = ops.equal((self._passes_made() + 1) % passes, 0)
@@ -201,7 +203,7 @@ class Keras2Step(_Base):  # type: ignore[misc]
         """Average, update and exchange; of several passes only the last one does."""
 
         def whole(own: list[Any]) -> Any:
-            result = update(own and self._gossip_adapter.average(own, trained, *rate))
+            result = update(self._average(own, trained, rate))
             self._exchange(trained, rate)
             return result
 
@@ -296,11 +298,14 @@ class Keras2Step(_Base):  # type: ignore[misc]
             pairs = list(compute())
         self.enter_job()
         grads, variables = [g for g, _ in pairs], [v for _, v in pairs]
-        means = averaged(self._gossip_adapter, grads, variables)
+        # ``apply_gradients`` scales the local ones, which this factor leaves as they are.
+        factor = session.number("size") if self._local.scales else 1
+        average = partial(averaged, self._gossip_adapter)
+        means = self._local.averaged(average, grads, variables, factor)
         return list(zip(means, variables, strict=True))
 
     def _ordinary_copy(self, memo: dict[int, Any]) -> Any:
-        ours = "gossip", "_wrapping", "_loss", "_gossip_hvd_sums"
+        ours = "_wrapping", "_loss", *KEPT
         ordinary = object.__new__(self._original_class)
         vars(ordinary).update({n: value for n, value in vars(self).items() if n not in ours})
         strategy = vars(self).get("_distribution_strategy")

@@ -20,7 +20,7 @@ from gossip_hvd.tensorflow.keras.diagnostics import diagnosing
 from gossip_hvd.tensorflow.keras.names import name_of
 from gossip_hvd.tensorflow.keras.versions import version_of
 from gossip_hvd.tensorflow.keras.weight_copies import refuse_overwriting
-from gossip_hvd.tensorflow.variables import mark_local
+from gossip_hvd.tensorflow.variables import DECLARED, mark_local
 
 stepping: ContextVar[Any] = ContextVar("stepping", default=None)
 """The optimizer that answers for the step that runs, or is traced; None outside of one."""
@@ -62,10 +62,12 @@ def check_step(optimizer: Any, *args: Any, **kwargs: Any) -> None:
         return
     _checked.add(optimizer)
     current, variables = session.current(), version_of(optimizer).trained(optimizer)
-    variables = [v for v in variables if not hasattr(backend_variable(v), AVERAGED)]
+    for mark in (AVERAGED, DECLARED):
+        variables = [v for v in variables if not hasattr(backend_variable(v), mark)]
     if hasattr(optimizer, "_allreduce_grads") and not version_of(optimizer).accumulates:
-        tell_of_horovods_own(optimizer, "gossip_hvd.keras")  # Under Keras 3 it averages nothing.
-        return
+        if not optimizer.process_set.process_set_id:  # Ours is Horovod's for some of the ranks.
+            tell_of_horovods_own(optimizer, "gossip_hvd.keras")
+        return  # Under Keras 3 it averages nothing.
     tapes = [
         training
         for training in trainings(running())

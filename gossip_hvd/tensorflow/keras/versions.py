@@ -89,6 +89,13 @@ class Keras3:
         """The momentum or variance of each trained variable, or None; may be empty."""
         return next((held for n in BUFFERS[slot] if (held := getattr(optimizer, n, None))), [])
 
+    def slots(self, optimizer: Any) -> list[tuple[Any, Any]]:
+        """Pairs of a trained variable and an entry for it in a list of the optimizer."""
+        trained = self.trained(optimizer)
+        lists = (one for one in vars(optimizer).values() if isinstance(one, list))
+        fitting = (one for one in lists if len(one) == len(trained))
+        return [pair for one in fitting for pair in zip(trained, one, strict=True)]
+
     def rate(self, optimizer: Any) -> Any:
         """The learning rate of the next step, as a tensor; None if the optimizer has none."""
         rate = getattr(optimizer, "learning_rate", None)
@@ -201,6 +208,12 @@ class Keras2(Keras3):
             return [optimizer.get_slot(v, names[0]) for v in variables] if names else []
         held = super().buffers(optimizer, slot, variables)
         return held and [held[optimizer._index_dict[optimizer._var_key(v)]] for v in variables]
+
+    def slots(self, optimizer: Any) -> list[tuple[Any, Any]]:  # noqa: D102
+        if not self._is_legacy(inner := unscaled(optimizer)):
+            return super().slots(inner)
+        held = ((v, inner._slots.get(v._unique_id, {})) for v in self.trained(inner))
+        return [(variable, slot) for variable, by_name in held for slot in by_name.values()]
 
     def rate(self, optimizer: Any) -> Any:  # noqa: D102
         inner = unscaled(optimizer)

@@ -91,7 +91,8 @@ def test_a_script_goes_back_some_steps_after_a_nan(me: Rank) -> None:
     model = fit(compiled(keras.optimizers.SGD(0.1)), x[:24], y[:24])
     saved = model.get_weights()
     x[24, 0, 0] = np.nan if me.rank else 0
-    assert np.isnan(fit(model, x[24:36], y[24:36]).get_weights()[0]).all()
+    with warned(me, "are not finite", "step"):
+        assert np.isnan(fit(model, x[24:36], y[24:36]).get_weights()[0]).all()
     model.set_weights(saved)
     expected = by_horovod(0.1, *(np.delete(one, range(24, 36), 0) for one in (x, y)))
     np.testing.assert_allclose(fit(model, x[36:], y[36:]).get_weights()[0], expected, atol=1e-3)
@@ -215,6 +216,7 @@ def test_a_tape_has_horovods_bits_with_adasum_its_compressor_or_the_baseline(me:
         assert_horovods()
         loop = TapeLoop(me, keras.optimizers.SGD(0.1)).train(1 + 2 * me.rank)
         assert hvd.join() == 1
+        assert hvd.gossip_of([loop.weights]).round >= 1
         hvd.average_variables([loop.weights])
     assert len({*me.gather(loop.weights.numpy().tobytes())}) == 1
 
@@ -227,3 +229,101 @@ def test_the_baseline_keeps_horovods_all_reduce_and_our_callbacks(me: Rank) -> N
         fit(model, x, y, callbacks=[hvd.callbacks.GossipCallback()])
     np.testing.assert_allclose(model.get_weights()[0], by_horovod(0.1, x, y), atol=1e-5)
     assert (model.optimizer.gossip.round, model.optimizer.process_set.size()) == (20, 2)
+
+
+@on_ranks(BOTH)
+def test_one_line_names_the_step_of_a_nan_or_an_interval_around_it(me: Rank) -> None:
+    x, y = batches(me, 34)
+    x[19, 0, 0] = np.nan if me.rank else 0
+    in_fp16 = "of step 20." if keras.backend.backend() == "torch" else "one of steps 1 to 3"
+    for choice, when in (("accurate-4", "of step 20."), ("host-fp16", in_fp16)):
+        with mock.patch.dict(os.environ, GOSSIP_HVD_CHOICE=choice), warned(me, when):
+            fit(compiled(keras.optimizers.SGD(0.1)), x, y)
+
+
+def two_layers():
+    keras.utils.set_random_seed(0)
+    layers = (keras.layers.Dense(WIDTH, use_bias=False) for _ in range(2))
+    return keras.Sequential([keras.Input((WIDTH,)), *layers])
+
+
+def with_local_first_layer(x, y, passes, divisor):
+    """Return both kernels after SGD with momentum; Horovod averages the second one's gradients."""
+    on_torch = keras.backend.backend() == "torch"
+    horovod = import_module("horovod.torch" if on_torch else "horovod.tensorflow")
+    tensor = import_module("torch").from_numpy if on_torch else import_module("tensorflow").constant
+    weights = np.array(two_layers().get_weights())
+    sums, velocity = np.zeros((2, *weights.shape), np.float32)
+    for count, (inputs, labels) in enumerate(zip(x, y, strict=True), 1):
+        hidden = inputs @ weights[0]
+        error = 2 * (hidden @ weights[1] - labels) / labels.size
+        sums += inputs.T @ error @ weights[1].T / divisor, hidden.T @ error
+        if count % passes == 0:
+            sums[1] = horovod.allreduce(tensor(sums[1]), name="control").numpy()
+            velocity = 0.5 * velocity - 0.1 * sums
+            weights, sums = weights + velocity, 0 * sums
+    return weights
+
+
+@on_ranks(BOTH)
+def test_local_layers_are_trained_by_horovods_rule(me: Rank) -> None:
+    x, y = batches(me, 8)
+    for method, passes, scales in (("", 1, True), ("baseline", 2, False)):
+        model, sgd = two_layers(), keras.optimizers.SGD(0.1, momentum=0.5)
+        how = {"backward_passes_per_step": passes, "scale_local_gradients": scales}
+        with mock.patch.dict(os.environ, GOSSIP_HVD_METHOD=method), warned(me):
+            optimizer = hvd.PartialDistributedOptimizer(sgd, local_layers=model.layers[0], **how)
+            model.compile(optimizer, "mse")
+            fit(model, x, y, callbacks=[hvd.callbacks.GossipCallback(merge="end")])
+        expected = with_local_first_layer(x, y, passes, me.size if scales else 1)
+        np.testing.assert_allclose(model.get_weights(), expected, atol=1e-4)
+    with pytest.raises(hvd.ConfigError, match="cannot gossip"):
+        hvd.PartialDistributedOptimizer("sgd", local_layers=model.layers, method="crossover")
+
+
+@on_ranks(BOTH)
+def test_join_leaves_local_variables_and_their_momentum_to_each_rank(me: Rank) -> None:
+    model, sgd = two_layers(), keras.optimizers.SGD(0.1, momentum=0.5)
+    model.compile(hvd.PartialDistributedOptimizer(sgd, local_layers=model.layers[:1]), "mse")
+    fit(model, *batches(me, 2 + me.rank))
+    hvd.join()
+    for pair in (model.weights, sgd.momentums):
+        assert [len({*me.gather(one.numpy().tobytes())}) for one in pair] == [2, 1]
+
+
+@on_ranks(GRAPH)
+def test_tapes_and_an_optimizer_of_tensorflow_1_give_horovods_gradients(me: Rank) -> None:
+    tf = import_module("tensorflow")
+    theirs, ours = map(import_module, ("horovod.tensorflow", "gossip_hvd.tensorflow"))
+
+    def gradients(library, *, of_input):
+        weights, x = [tf.Variable([1.0, 2.0]), tf.Variable([3.0, 4.0])], tf.fill([2], 1.0 + me.rank)
+        found = []
+        for op in (hvd.Average, hvd.Sum):
+            with tf.GradientTape() as plain:
+                plain.watch(x)
+                loss = tf.reduce_sum((weights[0] * weights[1] * x) ** 2)
+            tape = library.PartialDistributedGradientTape(plain, op=op)
+            tape.register_local_source(weights[0])
+            parts = tape.get_local_and_global_gradients(loss, weights + [x] * of_input)
+            found += [[gradient.numpy().tolist() for _, gradient in part] for part in parts]
+        return found
+
+    def stepped(library):
+        weight = tf.Variable(1.0)
+        optimizer = library.DistributedOptimizer(tf.compat.v1.train.GradientDescentOptimizer(0.5))
+        optimizer.minimize(lambda: me.rank * weight, var_list=[weight])
+        return float(weight)
+
+    assert gradients(ours, of_input=False) == gradients(theirs, of_input=False)
+    with mock.patch.dict(os.environ, GOSSIP_HVD_METHOD="baseline"):
+        assert gradients(ours, of_input=True) == gradients(theirs, of_input=True)
+    assert stepped(ours) == stepped(theirs) == 0.75
+
+
+@on_ranks(GRAPH)
+def test_a_tape_may_feed_a_distributed_optimizer(me: Rank) -> None:
+    with warned(me, "twice"):
+        loop = TapeLoop(me, hvd.DistributedOptimizer(keras.optimizers.SGD(0.1))).train(3)
+    x, y = batches(me, 100)
+    np.testing.assert_allclose(loop.weights.numpy(), by_horovod(0.1, x[:3], y[:3]), atol=1e-5)

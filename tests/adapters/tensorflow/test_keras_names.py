@@ -111,11 +111,10 @@ def test_public_names_are_listed_and_exist() -> None:
         assert [each for each in module.__all__ if not hasattr(module, each)] == []
 
 
-@pytest.mark.parametrize("name", ["PartialDistributedOptimizer", "broadcast_global_variables"])
-def test_a_name_without_a_meaning_says_what_to_use(name: str) -> None:
+def test_a_name_without_a_meaning_says_what_to_use() -> None:
     hvd = importlib.import_module("gossip_hvd.keras")
-    with pytest.raises(hvd.ConfigError, match=name):
-        getattr(hvd, name)(None)
+    with pytest.raises(hvd.ConfigError, match="broadcast_global_variables"):
+        hvd.broadcast_global_variables(None)
 
 
 def test_elastic_is_refused_under_horovods_elastic_launcher(

@@ -179,7 +179,5 @@ def test_a_tape_has_horovods_methods(me: Rank) -> None:
     with tf.GradientTape() as plain:
         loss = me.rank * weight
     tape = adapter.DistributedGradientTape(plain, method="allreduce")
-    with pytest.raises(hvd.ConfigError, match="ordinary tape"):
-        tape.register_local_source(weight)
     local, shared = tape.get_local_and_global_gradients(loss, [weight], use_generic_names=True)
     assert (local, float(shared[0][1])) == ([], 0.5)

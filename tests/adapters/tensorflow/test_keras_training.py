@@ -652,7 +652,7 @@ def test_settings_without_a_meaning_are_refused_by_name(me: Rank) -> None:
         return hvd.DistributedOptimizer(keras.optimizers.SGD(0.1), **arguments)
 
     with pytest.raises(ConfigError, match="process_set"):
-        wrap(process_set=hvd.ProcessSet([0]))
+        wrap(process_set=hvd.ProcessSet([0]), method="crossover")
     with pytest.raises(ConfigError, match="op="):
         wrap(op=hvd.Adasum)
     with pytest.raises(ValueError, match="gradient_predivide_factor"):
@@ -661,8 +661,6 @@ def test_settings_without_a_meaning_are_refused_by_name(me: Rank) -> None:
         wrap(backward_passes_per_step=0)
     with pytest.raises(ConfigError, match="did you mean 'crossover'"):
         wrap(method="crosover")
-    with pytest.raises(ConfigError, match="optimizer of their own"):
-        wrap().register_local_var(keras.Variable(0.0))
 
 
 @on_ranks(on(BOTH, [Job(2)]))

@@ -15,6 +15,7 @@ from keras_models import CLASSES, assert_nodes_agree, data, differ, network, on,
 from rank import Rank
 from ranks import ALONE, BOTH_SCOPES, UNEVEN, Job, on_ranks
 from repeats import soak_only
+from which_keras import KERAS_2
 
 import gossip_hvd.tensorflow as hvd
 from gossip_hvd.buffer import pieces
@@ -313,6 +314,11 @@ def test_process_sets_are_added_and_removed_in_scope_world(me: Rank) -> None:
         hvd.DistributedGradientTape(tape, process_set=some, bits=8)
     (gradient,) = hvd.DistributedGradientTape(tape, process_set=some).gradient(loss, [weight])
     assert float(gradient) == (1.5 if included else me.rank)
+    if KERAS_2:
+        stepped = tf.Variable(0.0)
+        optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(1.0), process_set=some)
+        optimizer.minimize(lambda: -stepped * me.rank, [stepped])
+        assert float(stepped) == float(gradient)
     with pytest.raises(ConfigError, match="all ranks take part"):
         hvd.broadcast_object(0, process_set=some)
     assert hvd.remove_process_set(some)
@@ -622,13 +628,12 @@ def test_the_error_for_a_missing_name_says_what_to_use(me: Rank) -> None:
     for name in (
         "broadcast_global_variables",
         "BroadcastGlobalVariablesHook",
-        "PartialDistributedGradientTape",
         "SyncBatchNormalization",
     ):
         with pytest.raises(ConfigError, match=name):
             getattr(hvd, name)(0)
     with pytest.raises(ConfigError, match="optimizer of TensorFlow 1"):
-        hvd.DistributedOptimizer(tf.compat.v1.train.GradientDescentOptimizer(0.1))
+        hvd.DistributedOptimizer(tf.compat.v1.train.GradientDescentOptimizer(0.1), method="gossip")
     with pytest.raises(AttributeError):
         hvd.no_such_name  # noqa: B018
     assert CLASSES == 3
