@@ -282,11 +282,16 @@ def test_local_layers_are_trained_by_horovods_rule(me: Rank) -> None:
 
 
 @on_ranks(BOTH)
-def test_join_leaves_local_variables_and_their_momentum_to_each_rank(me: Rank) -> None:
+def test_join_and_checkpoints_leave_local_variables_to_each_rank(me: Rank) -> None:
     model, sgd = two_layers(), keras.optimizers.SGD(0.1, momentum=0.5)
     model.compile(hvd.PartialDistributedOptimizer(sgd, local_layers=model.layers[:1]), "mse")
     fit(model, *batches(me, 2 + me.rank))
     hvd.join()
+    saving = hvd.callbacks.GossipCheckpoint(me.new_path())
+    saving.set_model(model)
+    saving.save(0)
+    model.layers[0].set_weights([np.zeros((WIDTH, WIDTH))])
+    saving.restore()
     for pair in (model.weights, sgd.momentums):
         assert [len({*me.gather(one.numpy().tobytes())}) for one in pair] == [2, 1]
 

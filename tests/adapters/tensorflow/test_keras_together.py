@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 import gzip
+import os
 import pickle
 import tempfile
 from pathlib import Path
@@ -35,7 +36,7 @@ from which_keras import KERAS_2
 import gossip_hvd.keras as hvd
 from gossip_hvd.adapter.variables.front import training_of
 from gossip_hvd.errors import CheckpointError, ConfigError
-from gossip_hvd.tensorflow.keras import distributed
+from gossip_hvd.tensorflow.keras import weight_copies
 from gossip_hvd.tensorflow.keras.names import blocks_of
 
 pytestmark = pytest.mark.slow
@@ -251,6 +252,8 @@ def test_a_schedule_free_copy_is_mixed_or_refused(me: Rank) -> None:
     assert not training_of(follows.gossip).copies
     with pytest.raises(ConfigError, match="InDictionary pulls the weights"):
         hvd.DistributedOptimizer(InDictionary(0.1), method="gossip")
+    with patch.dict(os.environ, GOSSIP_HVD_METHOD=""):  # The default mixes nothing.
+        moved(me, hvd.DistributedOptimizer(InDictionary(0.1)))
     if hasattr(keras.optimizers, "ScheduleFreeAdamW"):
         inner = keras.optimizers.ScheduleFreeAdamW(0.1)
         scaled = keras.optimizers.LossScaleOptimizer(inner)
@@ -268,7 +271,7 @@ def test_a_checkpoint_goes_on_with_or_without_mixed_copies(me: Rank) -> None:
             first, resumed = (hvd.callbacks.GossipCheckpoint(me.gather(own)[0]) for _ in "ab")
             for one in (first, resumed):
                 one.set_model(eager(hvd.DistributedOptimizer(ScheduleFree(0.1), timing="awc")))
-            with patch.object(distributed, "needs_its_weights_kept", return_value=not old):
+            with patch.object(weight_copies, "needs_its_weights_kept", return_value=not old):
                 first.model.train_on_batch(*data(me.rank))
             first.save(0)
             resumed.restore()
@@ -285,7 +288,7 @@ def test_a_checkpoint_goes_on_with_or_without_mixed_copies(me: Rank) -> None:
 @on_ranks(TWO_NODES)
 def test_a_state_without_mixed_copies_is_loaded_by_hand(me: Rank) -> None:
     old = eager(hvd.DistributedOptimizer(ScheduleFree(0.1), timing="awc"))
-    with patch.object(distributed, "needs_its_weights_kept", return_value=False):
+    with patch.object(weight_copies, "needs_its_weights_kept", return_value=False):
         old.train_on_batch(*data(me.rank))
     new = compiled(hvd.DistributedOptimizer(ScheduleFree(0.1), timing="awc"), small())
     new.train_on_batch(*data(me.rank + 1))  # Its graph is traced with the copies.
