@@ -28,7 +28,7 @@ from gossip_hvd.checkpoint.directories import Directory, compare
 from gossip_hvd.checkpoint.folder import Draft, Reader
 from gossip_hvd.checkpoint.manifest import File, Manifest, file_of
 from gossip_hvd.checkpoint.state_tree import unflatten
-from gossip_hvd.checkpoint.trainings import Training, assign, training_of
+from gossip_hvd.checkpoint.trainings import assign, run_of
 from gossip_hvd.checkpoint.value_types import COMMON, Kinds
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.job.agreement import (
@@ -133,8 +133,7 @@ def save(
     """
     mine, seen = party.together(SAVE, lambda: (content().for_header(), Directory.of(directory)))
     number, ranks = _next_number(party, seen), _gathered(party, mine)
-    training = training_of(models, directory)
-    known = gather_values(party.world, training and training.run, SAVE)  # A new node knows of none.
+    known = gather_values(party.world, run_of(models, directory), SAVE)  # A new node knows of none.
     run = next((one for one in known if one is not None and one < number), number)
     header, places = party.together(SAVE, lambda: lay_out(ranks))
     draft = Draft(directory, number, party.node)
@@ -155,10 +154,8 @@ def save(
         # rank, the checkpoint may be complete, and other ranks may be deleting older ones.
         _forget(party, directory, number)
         raise
-    if training is None or training.run != run:
-        assign(models, directory, training := Training(run))
-    training.whole.add(number)
-    _prune(party, directory, training, number, keep)
+    assign(models, directory, run)
+    _prune(party, directory, run, number, keep)
     return directory / folder.name_of(number)
 
 
@@ -198,9 +195,9 @@ def _of_leaders(party: Party, mine: object) -> list[Any]:
     return [every[ranks[0]] for ranks in party.writers.nodes]
 
 
-def _prune(party: Party, directory: Path, training: Training, newest: int, keep: int) -> None:
+def _prune(party: Party, directory: Path, run: int, newest: int, keep: int) -> None:
     """Delete the training's checkpoints before its last ``keep`` that are whole on all nodes."""
-    mine = party.leaders(SAVE, lambda: _survey(party, directory, training, newest, keep))
+    mine = party.leaders(SAVE, lambda: _survey(party, directory, run, newest, keep))
     finished, own, whole = zip(*_of_leaders(party, mine), strict=True)
     kept = set.intersection(*map(set, whole))
     old = {n for its in own for n in its if len(kept) == keep and n < min(kept)}
@@ -208,9 +205,7 @@ def _prune(party: Party, directory: Path, training: Training, newest: int, keep:
     def remove() -> None:
         others = set(finished[party.node]) - set(own[party.node])
         for number in folder.numbers(directory):
-            is_abandoned = training.run <= number < newest and not any(
-                number in its for its in finished
-            )
+            is_abandoned = run <= number < newest and not any(number in its for its in finished)
             if is_abandoned or (number in old and number not in others):
                 folder.remove(directory, number)
 
@@ -218,21 +213,20 @@ def _prune(party: Party, directory: Path, training: Training, newest: int, keep:
 
 
 def _survey(
-    party: Party, directory: Path, training: Training, newest: int, keep: int
+    party: Party, directory: Path, run: int, newest: int, keep: int
 ) -> tuple[list[int], list[int], list[int]]:
     """This node's finished checkpoints, those of the training, and its last ``keep`` whole ones."""
     finished = folder.finished(directory)
     own: list[int] = []
     whole: list[int] = []
-    for number in (n for n in reversed(finished) if training.run <= n <= newest):
+    for number in (n for n in reversed(finished) if run <= n <= newest):
         with suppress(CheckpointError):
-            if folder.read_manifest(directory, number).run != training.run:
+            if folder.read_manifest(directory, number).run != run:
                 continue
             own.append(number)
             if len(whole) < keep:
-                if number not in training.whole:
+                if number != newest:  # Any other may have been damaged since it was last read.
                     _examined(party, directory, number, ())
-                training.whole.add(number)
                 whole.append(number)
     return finished, own, whole
 

@@ -12,7 +12,7 @@ import numpy as np
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.checkpoint.job import RESTORE, Found, Party, newest
 from gossip_hvd.checkpoint.sites import Restore
-from gossip_hvd.checkpoint.trainings import Training, assign
+from gossip_hvd.checkpoint.trainings import assign
 from gossip_hvd.job import session
 from gossip_hvd.topology.sites import AUTO
 
@@ -73,7 +73,7 @@ def load_newest(
             return None
         state, merged = party.together(RESTORE, lambda: read(party, found))
         party.together(RESTORE, lambda: load(state, found))
-        assign(models, directory, Training(found.whole.run, {found.whole.number}))
+        assign(models, directory, found.whole.run)
         return party, found, state, merged
 
     return None if session.current().roster.joins_sites else with_all_ranks(attempt)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import errno
 import hashlib
 import itertools
@@ -72,6 +73,30 @@ def test_a_damaged_checkpoint_does_not_count_as_kept(me: Rank) -> None:
 
 
 @on_ranks(PAIR)
+def test_damage_after_a_save_of_the_same_process_is_found_before_pruning(me: Rank) -> None:
+    path, model = me.new_path(), torch.nn.Linear(2, 2)
+    good, damaged = (hvd.save_checkpoint(path, model=model, keep=2) for _ in range(2))
+    if me.rank == 1:
+        damage(damaged / "node0001.safetensors")
+    me.settle()
+    last = hvd.save_checkpoint(path, model=model, keep=2)
+    assert whole_on_all(me, path) == [good.name, last.name]
+
+
+@on_ranks(PAIR)
+def test_copies_of_a_model_belong_to_the_training_of_their_optimizer(me: Rank) -> None:
+    path = me.new_path()
+    for resumes, left in ((False, [1, 2]), (False, [1, 2, 4, 5]), (True, [1, 2, 7, 8])):
+        model = torch.nn.Linear(2, 2)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        if resumes:
+            hvd.restore(path, model=model, optimizer=optimizer)
+        for _ in range(3):
+            hvd.save_checkpoint(path, model=copy.deepcopy(model), optimizer=optimizer, keep=2)
+        assert folder.numbers(path) == left
+
+
+@on_ranks(PAIR)
 def test_a_new_model_prunes_no_checkpoint_of_another_unless_it_has_restored(me: Rank) -> None:
     path, backbone = me.new_path(), torch.nn.Linear(2, 2)
     for _ in range(2):
@@ -109,9 +134,10 @@ def random_history(me: Rank, seed: int) -> set[str]:
             known = set().union(*me.gather(set(folder.numbers(disk))))
             saved[name := folder.name_of(max(known, default=-1) + 1)] = turn, training
             stop = [draw.randrange(20) if action == "kill" else 1000 for _ in range(2)][me.rank]
+            keep = draw.randint(1, 3)
             try:
                 with killed_at(stop):
-                    hvd.save_checkpoint(disk, model=model, keep=draw.randint(1, 3))
+                    hvd.save_checkpoint(disk, model=model, keep=keep)
             except hvd.CheckpointError:
                 seen.add("killed")
                 action = "restore"
@@ -119,6 +145,8 @@ def random_history(me: Rank, seed: int) -> set[str]:
             assert name in after or (action == "restore" and after == before), (seed, turn)
             pruned = set(before) - set(after)
             assert all(saved[one][1] == training for one in pruned), (seed, turn)
+            own = [one for one in after if saved[one][1] == training]
+            assert not pruned or len(own) >= keep, (seed, turn)
             seen.update(["pruned"] if pruned else [])
         if action == "damage" and before:
             name, victim = draw.choice(before[-2:]), draw.randrange(2)

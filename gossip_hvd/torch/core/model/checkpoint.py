@@ -214,7 +214,7 @@ def restore_into(
         gossip.drain()
     loaded = load_newest(
         located(directory),
-        _trained(models, optimizers),
+        [*_trained(models, optimizers), *optimizers.values()],
         own=None if merge else _own,
         mean=lambda found: _mean(found, targets),
         load=lambda state, _: _load(state, targets),
@@ -237,9 +237,16 @@ def restore_into(
 
 
 def _trained(models: Mapping[str, Model], optimizers: Mapping[str, Optimizer]) -> list[object]:
-    """What tells this training from others: its layers, which stay when a model is wrapped."""
+    """What tells this training from others: its layers, which stay when a model is wrapped.
+
+    If the models are only copies of what the optimizers train, the optimizers tell it.
+    """
     layers = [one for model in models.values() for one in model.modules() if one._parameters]
-    return [*(layers or models.values() or optimizers.values())] or [session.current().world]
+    held = {p for layer in layers for p in layer._parameters.values()}
+    groups = (group for one in optimizers.values() for group in getattr(one, "param_groups", ()))
+    if optimizers and not any(p in held for group in groups for p in group["params"]):
+        return [*optimizers.values()]
+    return [*(layers or models.values())] or [session.current().world]
 
 
 def _joins() -> CheckpointJoins | None:
