@@ -284,6 +284,26 @@ class Merge:
         return read(self._readers[node], name)
 
 
+def common_masses(gossip: Iterable[Iterable[Any]]) -> list[float]:
+    """By old rank, the weight of its node in the mean, given the states of its gossips.
+
+    Raises:
+        CheckpointError: if a state is damaged, or the gossips disagree.
+    """
+    try:
+        every = [{float(s["mass"]) for s in rank} or {1.0} for rank in gossip]
+    except (AttributeError, KeyError, TypeError, ValueError):
+        raise CheckpointError(
+            "the saved state of the gossip has no weights of its nodes: it is damaged."
+        ) from None
+    if any(len(masses) != 1 for masses in every):
+        raise CheckpointError(
+            "several optimizers give the nodes different weights (method 'sgp'), so their models "
+            "have no common mean: restore with as many nodes as before."
+        )
+    return [mass for masses in every for mass in masses]
+
+
 def _invalid(means: Mapping[Keys, TensorMean]) -> str:
     """Why one of these means is not valid; empty if all are."""
     found = (f"{'/'.join(keys)} holds {m.invalid}" for keys, m in means.items() if m.invalid)

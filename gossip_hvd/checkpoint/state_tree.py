@@ -92,7 +92,7 @@ class _Walk:
         if kind in self._tensors and not hashed:
             for special, takes in self._of_tensors:
                 if takes(item):
-                    return {special.name: self.simplified(special.encode(item), place, depth + 1)}
+                    return self._converted(special, item, place, depth, hashed)
             self.found.append(Named(place, item))
             return {"tensor": len(self.found) - 1}
         if kind is dict:
@@ -113,6 +113,10 @@ class _Walk:
         kind = next((one for one in self._kinds if one.fits(found)), None)
         if kind is None:
             return self.simplified(self._plain(item, place, _refused(place, found)), place, depth)
+        return self._converted(kind, item, place, depth, hashed)
+
+    def _converted(self, kind: Kind, item: Any, place: str, depth: int, hashed: bool) -> Any:
+        found = type(item)
         try:
             simpler = kind.encode(item)
         except ValueError as error:

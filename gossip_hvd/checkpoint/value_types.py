@@ -85,7 +85,7 @@ def class_of(address: Any) -> type:
     return found
 
 
-def _address(kind: type) -> list[str]:
+def address_of(kind: type) -> list[str]:
     """Module and name of a class, if ``class_of`` finds it by them."""
     address = [kind.__module__, kind.__qualname__]
     try:
@@ -107,7 +107,7 @@ def _enum(address: Any, name: Any) -> Any:
 def _encode_enum(value: Enum) -> list[Any]:
     if value.name not in type(value).__members__:
         raise ValueError("a combination of flags: save its value")
-    return [_address(type(value)), value.name]
+    return [address_of(type(value)), value.name]
 
 
 def _is_named_tuple(kind: type) -> bool:
@@ -115,8 +115,8 @@ def _is_named_tuple(kind: type) -> bool:
 
 
 def _encode_named_tuple(value: Any) -> list[Any]:
-    _refuse_others(value, ())
-    return [_address(type(value)), list(value)]
+    refuse_others(value, ())
+    return [address_of(type(value)), list(value)]
 
 
 def _named_tuple(address: Any, items: Any) -> Any:
@@ -134,8 +134,8 @@ def _is_record(kind: type) -> bool:
 
 def _encode_record(value: Any) -> list[Any]:
     names = [f.name for f in dataclasses.fields(value) if hasattr(value, f.name)]
-    _refuse_others(value, names)
-    return [_address(type(value)), {name: getattr(value, name) for name in names}]
+    refuse_others(value, names)
+    return [address_of(type(value)), {name: getattr(value, name) for name in names}]
 
 
 def _record(address: Any, values: Any) -> Any:
@@ -156,8 +156,8 @@ def _is_plain(kind: type) -> bool:
 
 
 def _encode_object(value: Any) -> list[Any]:
-    _refuse_others(value, [*vars(value)])
-    return [_address(type(value)), dict(vars(value))]
+    refuse_others(value, [*vars(value)])
+    return [address_of(type(value)), dict(vars(value))]
 
 
 def _object(address: Any, attributes: Any) -> Any:
@@ -172,7 +172,7 @@ OBJECT = Kind("object", _is_plain, _encode_object, lambda saved: _object(*saved)
 """For a framework whose optimizers keep objects in their state, such as GaLore's projectors."""
 
 
-def _refuse_others(value: Any, names: Sequence[str]) -> None:
+def refuse_others(value: Any, names: Sequence[str]) -> None:
     """Raise if a value has other attributes than these, since they would not be saved."""
     slots = [
         slot
@@ -205,7 +205,7 @@ def _ordered(saved: Any) -> OrderedDict[Any, Any]:
 
 
 def _encode_counter(value: Counter[Any]) -> dict[Any, Any]:
-    _refuse_others(value, ())
+    refuse_others(value, ())
     return dict(value)
 
 

@@ -286,7 +286,7 @@ class Attached(TorchGossip):
         """
         models, optimizers = self._targets(options)
         return checkpoint.save_checkpoint(
-            directory, **options | {"model": models, "optimizer": optimizers}
+            directory, whole=False, **options | {"model": models, "optimizer": optimizers}
         )
 
     def restore(
@@ -295,7 +295,7 @@ class Attached(TorchGossip):
         """``hvd.restore`` with the ``model`` and ``optimizer`` of ``save_checkpoint``; all call."""
         if unknown := given.keys() - {"model", "optimizer"}:
             raise TypeError(f"restore() got an unexpected keyword argument {min(unknown)!r}")
-        return checkpoint.restore_into(directory, partial(self._targets, given), merge)
+        return checkpoint.restore_into(directory, partial(self._targets, given), merge, whole=False)
 
     def _targets(
         self, given: Mapping[str, Any], saved: Collection[str] | None = None

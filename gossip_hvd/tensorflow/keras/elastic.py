@@ -191,7 +191,7 @@ class TensorFlowKerasState(_VariablesState):
         self.model = model
         self.optimizer = optimizer if optimizer is not None else model.optimizer
         if self.optimizer is not None:
-            build_for(model, self.optimizer)
+            build_for(model.trainable_variables, self.optimizer)
         super().__init__(**kwargs)
 
     def _variables(self) -> list[Any]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -211,10 +212,51 @@ def test_checkpoints_name_what_they_cannot_continue(me: Rank) -> None:
     trained(me, sgd(), small(), callbacks=[saving])
     with pytest.raises(ConfigError, match="Give each training a directory of its own"):
         trained(me, sgd(), small(), callbacks=[saving])  # the next part of a cross-validation
-    model = compiled(sgd(), small())
-    model.second = sgd()
-    with pytest.raises(ConfigError, match="also trains with second"):
-        model.fit(*data(me.rank), verbose=0, callbacks=[saving])
+
+
+class Two(keras.Model):
+    """Trains each of two layers with an optimizer of its own, as a GAN does."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.parts = [keras.layers.Dense(2, kernel_initializer="ones") for _ in range(2)]
+        for part in self.parts:
+            part.build((None, 2))
+        adams = [keras.optimizers.Adam(0.1) for _ in self.parts]
+        self.first, *self.more = (hvd.DistributedOptimizer(a, method="gossip") for a in adams)
+        self.built = True
+        self.compile(run_eagerly=True)
+
+    def call(self, x):
+        return x
+
+    def train_step(self, batch):
+        for part, optimizer in zip(self.parts, (self.first, *self.more), strict=True):
+            pulls = [TENSOR(w.numpy() - float(batch[0][0, 0])) for w in part.weights]
+            apply(optimizer, pulls, part.weights)
+        return {}
+
+
+@on_ranks(TWO_NODES)
+def test_a_checkpoint_resumes_all_optimizers_of_a_model(me: Rank) -> None:
+    def fit(folder: Path, epochs: int) -> Two:
+        model, x = Two(), np.full((2, 2), 3.0 * me.rank, "float32")
+        saving = hvd.callbacks.GossipCheckpoint(folder)
+        model.fit(x, x, batch_size=1, epochs=epochs, verbose=0, callbacks=[saving])
+        return model
+
+    whole, folder = fit(me.new_path(), 2), me.new_path()
+    fit(folder, 1)
+    resumed = fit(folder, 2)
+    assert resumed.history.epoch == [1]
+    assert resumed.first.gossip.round == resumed.more[0].gossip.round == 4
+    np.testing.assert_array_equal(values(resumed), values(whole))
+    saving = hvd.callbacks.GossipCheckpoint(folder)
+    saving.set_model(merged := Two())
+    with patch.object(saving, "_all_have_the_newest", lambda: False):  # as on other nodes
+        saving.restore()
+    assert merged.more[0].gossip.round == merged.more[0].iterations.numpy() == 4
+    np.testing.assert_allclose(values(merged), np.mean(me.gather(values(whole)), 0), rtol=1e-6)
 
 
 @pytest.mark.extended

@@ -7,6 +7,7 @@ import io
 import logging
 import shutil
 import tempfile
+import warnings
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,6 +20,7 @@ import torch
 from rank import Rank
 from ranks import Job, on_ranks
 from torch.optim.lr_scheduler import LinearLR, MultiStepLR, SequentialLR
+from warned import warned
 
 import gossip_hvd
 import gossip_hvd.torch as hvd
@@ -175,10 +177,129 @@ class Images(torch.Tensor):
     """A user's subclass of ``torch.Tensor``."""
 
 
+class Scaled(torch.Tensor):
+    """Has its values in other tensors, as the 8-bit moments of torchao have."""
+
+    def __new__(cls, codes: torch.Tensor, scale: float) -> Any:
+        made = torch.Tensor._make_wrapper_subclass(cls, codes.shape, dtype=torch.float32)
+        made.codes, made.scale = codes, scale
+        return made
+
+    def __tensor_flatten__(self) -> Any:
+        return ["codes"], self.scale
+
+    @classmethod
+    def __torch_dispatch__(cls, function: Any, types: Any, args: Any, kwargs: Any = None) -> Any:
+        return function(args[0].codes * args[0].scale, *args[1:], **(kwargs or {}))
+
+
+@on_ranks(PAIR)
+def test_tensors_of_all_kinds_come_back(me: Rank) -> None:
+    values = torch.tensor([[1.0, 2.0], [3.0, 4.0]])
+    images, marked = values.as_subclass(Images), values.clone()
+    images.source = marked.source = "camera"
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # PyTorch calls some of them experimental or deprecated.
+        scales, points = torch.tensor([0.5, 0.25]), torch.tensor([0, 1])
+        quantized = [
+            torch.quantize_per_tensor(values, 0.5, 3, torch.quint8),
+            torch.quantize_per_channel(values, scales, points, 1, torch.qint8),
+        ]
+        rare = values.to(torch.complex32)
+        extra = [images, marked, Scaled(values.to(torch.int8), 0.5), rare, *quantized]
+        with directory(me) as path:
+            hvd.save_checkpoint(path, extra=extra)
+            found = hvd.restore(path).extra
+        assert [(type(t), t.dtype) for t in found] == [(type(t), t.dtype) for t in extra]
+        assert all(torch.equal(one, values) and one.source == "camera" for one in found[:2])
+        assert torch.equal(found[2] * 2, values)
+        assert torch.equal(found[3].to(torch.complex64).real, values)
+        assert all(torch.equal(one.dequantize(), values) for one in found[4:])
+
+
+class Clip:
+    """An object with code of its own."""
+
+    def __call__(self, value: float) -> float:
+        return min(value, self.limit)
+
+
+@on_ranks(PAIR)
+def test_a_file_names_only_functions_and_classes_that_the_program_vouches_for(me: Rank) -> None:
+    def made(function: Any) -> Any:
+        return torch.optim.SGD([{"params": [torch.ones(1)], "squash": function}], lr=0.1)
+
+    clip, optimizer = Clip(), made(torch.sign)
+    clip.limit = 2
+    with directory(me) as path:
+        hvd.save_checkpoint(path, optimizer=made(torch.tanh))
+        hvd.restore(path, optimizer=optimizer)
+        assert optimizer.param_groups[0]["squash"] is torch.tanh
+        for value, why in ((rates, "add_safe_globals"), (lambda: 0, "no name"), (clip, "only")):
+            with pytest.raises(hvd.CheckpointError, match=why):
+                hvd.save_checkpoint(path, extra=value)
+        if not hasattr(torch.serialization, "safe_globals"):
+            return
+        with torch.serialization.safe_globals([rates, Clip]):
+            hvd.save_checkpoint(path, extra=[rates, Clip, clip])
+            function, kind, again = hvd.restore(path).extra
+        assert (function, kind, again(5)) == (rates, Clip, 2)
+        with pytest.raises(hvd.CheckpointError, match=r"names .*rates\. If you trust it"):
+            hvd.restore(path)
+
+
+@on_ranks(PAIR)
+def test_optimizers_that_the_script_does_not_name_resume_too(me: Rank) -> None:
+    def made(seed: int) -> tuple[list[Any], list[Any]]:
+        """Two models; the first has two optimizers, and the second has buffers."""
+        torch.manual_seed(seed)
+        first = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
+        second = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2, affine=False))
+        optimizers = [
+            hvd.DistributedOptimizer(
+                torch.optim.Adam(part.parameters(), 0.1), part.named_parameters(), method="gossip"
+            )
+            for part in (*first, second.append(torch.nn.Linear(2, 2)))
+        ]
+        return [first, second], optimizers
+
+    def values(models: list[Any]) -> list[Any]:
+        return [value.tolist() for one in models for value in one.state_dict().values()]
+
+    def train(models: list[Any], optimizers: list[Any]) -> list[Any]:
+        for _ in range(2):
+            for model in models:
+                model.zero_grad()
+                model(torch.eye(2) + me.rank).square().mean().backward()
+            for optimizer in optimizers:
+                optimizer.step()
+        return values(models)
+
+    models, optimizers = made(0)
+    train(models, optimizers)
+    with directory(me) as path:
+        hvd.save_checkpoint(path, model=models[0], optimizer=optimizers[0])
+        whole = train(models, optimizers)
+        # A model that has trained since, and is not named, does not go back.
+        assert len(hvd.restore(path, model=models[0], optimizer=optimizers[0]).rounds) == 2
+        assert values(models[1:]) == whole[4:]
+        for options, count in (({}, 3), ({"merge": True}, 3), ({"whole": False}, 1)):
+            models, optimizers = made(1)
+            found = hvd.restore(path, model=models[0], optimizer=optimizers[0], **options)
+            assert [*found.rounds.values()] == [2] * count
+            assert (train(models, optimizers) == whole) == (not options)
+        del optimizers[1:]
+        with warned(me, "also holds 2 distributed optimizers"):
+            hvd.restore(path, model=models[0], optimizer=optimizers[0])
+
+
 @on_ranks(PAIR)
 def test_tensors_without_plain_values_are_refused_with_their_path(me: Rank) -> None:
+    class Local(torch.Tensor):
+        pass
+
     wrong = {
-        "extra/a is a Images; only": torch.ones(2).as_subclass(Images),
+        "extra/a is a Local, whose class cannot be found": torch.ones(2).as_subclass(Local),
         "extra/a is a .*device meta": torch.empty(2, device="meta"),
     }
     with directory(me) as path:

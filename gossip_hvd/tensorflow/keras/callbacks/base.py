@@ -69,25 +69,26 @@ def hash_of_weights(model: Any) -> bytes:
 
 def optimizers_of(model: Any) -> dict[str, Any]:
     """All optimizers of a model, by attribute; one with its own ``compile`` may have several."""
-    others = {
-        name: value
-        for name, value in vars(model).items()
-        if is_optimizer(value) and value is not model.optimizer
-    }
+    held = dict(vars(model))
+    for name, value in vars(model).items():
+        if isinstance(value, list | tuple | dict) and not name.startswith("_"):
+            items = value.items() if isinstance(value, dict) else enumerate(value)
+            held |= {f"{name}.{key}": one for key, one in items}
+    others = {n: one for n, one in held.items() if is_optimizer(one) and one is not model.optimizer}
     return {"optimizer": model.optimizer, **others}
 
 
 def built(model: Any) -> bool:
     """Build the optimizer, as its first step would; False if the model has no variables yet."""
     if model.built:
-        build_for(model, model.optimizer)
+        build_for(model.trainable_variables, model.optimizer)
     return bool(model.built)
 
 
-def build_for(model: Any, optimizer: Any) -> None:
-    """Make all variables of an optimizer for a built model, unless it has them."""
+def build_for(variables: list[Any], optimizer: Any) -> None:
+    """Make an optimizer's state for these variables, unless it has one."""
     version = version_of(optimizer)
     if not version.built(optimizer):
-        version.build(optimizer, model.trainable_variables)
+        version.build(optimizer, variables)
     if isinstance(optimizer, Keras2Step):
         optimizer.accumulators(version.trained(optimizer))

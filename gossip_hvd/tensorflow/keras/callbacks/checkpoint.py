@@ -1,7 +1,7 @@
 """``GossipCheckpoint``: a job that uses ``fit`` saves itself, and goes on after a restart.
 
-Each rank saves the epoch, the state of its gossip and all variables of model and optimizer. Some of
-them differ even inside a node, such as batch norm's statistics and the state of dropout's random
+Each rank saves the epoch, the state of its gossip and all variables of model and optimizers. Some
+of them differ even inside a node, such as batch norm's statistics and the state of dropout's random
 numbers. ``gossip_hvd.checkpoint`` writes the files.
 """
 
@@ -21,16 +21,17 @@ from gossip_hvd.checkpoint import folder, job
 from gossip_hvd.checkpoint.content import Content
 from gossip_hvd.checkpoint.directories import located
 from gossip_hvd.checkpoint.job import Found, Party
-from gossip_hvd.checkpoint.merge import Merge
+from gossip_hvd.checkpoint.merge import Merge, common_masses
 from gossip_hvd.checkpoint.together import load_newest, with_all_ranks
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.job.agreement import gather_values
 from gossip_hvd.tensorflow.buffers import buffers_among
+from gossip_hvd.tensorflow.keras.backend import framework
 from gossip_hvd.tensorflow.keras.callbacks.base import (
     Callback,
+    build_for,
     built,
-    gossip_of,
     optimizers_of,
     use_loaded_statistics,
 )
@@ -55,14 +56,20 @@ finished_fits: dict[Path, FinishedFit] = {}
 """This program's last one in each directory."""
 
 PARTS = {"epoch", "gossip", "variables"}
-"""What a rank saves; also ``monitors``, if ``fit`` has callbacks that watch a metric, and
-``position``, if SIGTERM has interrupted an epoch."""
+"""What every rank saves."""
+
+OPTIONAL = {"monitors", "position", "optimizers"}
+"""What it saves if ``fit`` has callbacks that watch a metric, if SIGTERM has interrupted an epoch,
+and if the model has several optimizers: for each, the numbers of the variables that it trains.
+
+With several distributed optimizers, ``gossip`` is a list of their states."""
 
 
 class GossipCheckpoint(Callback):
     """Save checkpoints during ``fit``, and go on from the newest when training begins.
 
-    Put it last in the list of callbacks, and give each model a directory of its own.
+    Put it last in the list of callbacks, and give each model a directory of its own. It saves all
+    optimizers that are attributes of the model, such as the two of a GAN.
 
     With the same nodes as before, a resumed training gives the same weights, to the bit, as one
     that never stopped, if the training itself is deterministic and the order of the data depends on
@@ -93,7 +100,7 @@ class GossipCheckpoint(Callback):
 
     Raises:
         ConfigError: if ``every`` or ``keep`` is less than 1, and when training begins, if the model
-            has several optimizers, or would take over the weights of an earlier ``fit``'s model.
+            would take over the weights of an earlier ``fit``'s model.
 
     Example:
         >>> import tempfile
@@ -135,21 +142,10 @@ class GossipCheckpoint(Callback):
 
     def on_train_begin(self, logs: Logs = None) -> None:
         """Go on from the newest checkpoint, if there is one."""
-        others = [name for name, one in optimizers_of(self.model).items() if name != "optimizer"]
-        if others:
-            raise ConfigError(
-                f"GossipCheckpoint saves model.optimizer, and this model also trains with "
-                f"{', '.join(others)}: save its state yourself, or train with one optimizer."
-            )
-        if any(isinstance(one, Distributed) for one in nested(self.model.optimizer)[1:]):
-            raise ConfigError(
-                "GossipCheckpoint saves the gossip of model.optimizer, and here an optimizer "
-                "inside it is the distributed one: use hvd.DistributedOptimizer(Wrapper(inner))."
-            )
         if self.progress and session.current().roster.is_joining:
             return  # The running job is further than this machine's disk.
         resumes = self._must_resume()
-        if resumes and gossip_of(self.model) is None:  # This model has no rounds.
+        if resumes and not self._distributed():  # This model has no rounds.
             self._go_on()
         elif resumes:
             session.current().recovery.resume(self._go_on)
@@ -244,12 +240,15 @@ class GossipCheckpoint(Callback):
         Raises:
             CheckpointError: on every rank, if one cannot write.
         """
-        gossip = gossip_of(self.model)
-        held = gossip.state_dict() if gossip is not None and gossip.begun else None
+        gossips = (getattr(one, "gossip", None) for one in self._distributed())
+        states = [one.state_dict() if one is not None and one.begun else None for one in gossips]
+        held = states if len(states) > 1 else next(iter(states), None)
 
         def content() -> Content:
             values = [np.asarray(v.numpy()) for v in self._variables()]
             state = {"epoch": epoch, "gossip": held, "variables": values}
+            if self._has_several:
+                state["optimizers"] = self._trained_variables()
             snapshot = self._progress.snapshot()
             if snapshot["position"] and snapshot["epoch"] == epoch + 1:
                 state["position"] = snapshot["position"]
@@ -287,14 +286,14 @@ class GossipCheckpoint(Callback):
 
     def _load_newest(self) -> tuple[Path, dict[str, Any], bool] | None:
         """Load variables and gossip; return the folder, the state, and whether it is a mean."""
-        if isinstance(self.model.optimizer, Distributed):  # A copy has no gossip yet.
-            self.model.optimizer.enter_job()
+        for optimizer in self._distributed():  # A copy has no gossip yet.
+            optimizer.enter_job()
         loaded = load_newest(
             self.directory,
             [self.model],
             own=_state if self._all_have_the_newest() else None,
             mean=lambda found: _mean(found, self._layers(), buffers_among(self._variables())),
-            load=lambda state, found: self._load(state["variables"], found),
+            load=lambda state, found: self._load(state, found),
         )
         if loaded is None:
             return None
@@ -306,12 +305,11 @@ class GossipCheckpoint(Callback):
                 "the mean of the saved weights and optimizer states, and the method starts again "
                 "at the saved round.",
             )
-        gossip = gossip_of(self.model)
-        if gossip is not None and state["gossip"] is not None:
-            if merged:
-                gossip.begin_at(state["gossip"]["round"])
-            else:
-                gossip.load_state_dict(state["gossip"])
+        for optimizer, saved in zip(self._distributed(), _listed(state["gossip"]), strict=False):
+            if saved is not None and merged:
+                optimizer.gossip.begin_at(saved["round"])
+            elif saved is not None:
+                optimizer.gossip.load_state_dict(saved)
         return found.path, state, merged
 
     def _all_have_the_newest(self) -> bool:
@@ -325,20 +323,25 @@ class GossipCheckpoint(Callback):
                 newest = max(folder.finished(self.directory), default=-1)
         return len({*gather_values(current.world, newest, job.RESTORE)} - {None}) <= 1
 
-    def _load(self, values: Sequence[Array], found: Found) -> None:
-        """Set the variables of model and optimizer.
+    def _load(self, state: Mapping[str, Any], found: Found) -> None:
+        """Set the variables of model and optimizers.
 
         Raises:
             CheckpointError: if they do not fit.
         """
-        if not built(self.model):
+        values: Sequence[Array] = state["variables"]
+        if self._has_several:
+            self._build_optimizers(state.get("optimizers", {}), found)
+        elif not built(self.model):
             raise CheckpointError(
                 f"{found.path}: the model has no variables yet to restore: call "
                 "model.build(shape) before fit."
             )
         variables = self._variables()
-        outer = version_of(self.model).state(self.model.optimizer)
-        if len(values) == len({*map(id, [*without_tables(self.model.variables), *outer])}):
+        outer = [] if self._has_several else version_of(self.model).state(self.model.optimizer)
+        if outer and len(values) == len(
+            {*map(id, [*without_tables(self.model.variables), *outer])}
+        ):
             del variables[len(values) :]  # Older checkpoints lack the optimizer inside a wrapper.
         here = [(tuple(v.shape), dtype_name(v)) for v in variables]
         if here != [(v.shape, v.dtype.name) for v in values]:
@@ -350,9 +353,57 @@ class GossipCheckpoint(Callback):
         assign(variables, values)
         use_loaded_statistics(self.model)
 
+    def _optimizers(self) -> dict[str, Any]:
+        return {name: one for name, one in optimizers_of(self.model).items() if one is not None}
+
+    @property
+    def _has_several(self) -> bool:
+        return len(optimizers_of(self.model)) > 1
+
+    def _distributed(self) -> list[Any]:
+        """The model's distributed optimizers, also those inside of others, each once."""
+        every = (one for outer in self._optimizers().values() for one in nested(outer))
+        return [*{id(one): one for one in every if isinstance(one, Distributed)}.values()]
+
+    def _trained_variables(self) -> dict[str, list[int]]:
+        """For each optimizer, the places of its variables in the model; none before its build.
+
+        Raises:
+            CheckpointError: if one trains a variable that the model does not have.
+        """
+        key, found = framework().key, {}
+        places = {key(v): i for i, v in enumerate(without_tables(self.model.variables))}
+        for name, optimizer in self._optimizers().items():
+            trained = version_of(optimizer).trained(optimizer)
+            if outside := [v for v in trained if key(v) not in places]:
+                raise CheckpointError(
+                    f"model.{name} trains {name_of(outside[0])!r}, which is not among the model's "
+                    "variables and would not be saved: make it by model.add_weight."
+                )
+            found[name] = [places[key(v)] for v in trained]
+        return found
+
+    def _build_optimizers(self, trained: Mapping[str, list[int]], found: Found) -> None:
+        """Build each of several optimizers for the variables that it had when it was saved.
+
+        Raises:
+            CheckpointError: if the model has other optimizers, or lacks those variables.
+        """
+        optimizers, variables = self._optimizers(), without_tables(self.model.variables)
+        last = max((place for places in trained.values() for place in places), default=-1)
+        if [*trained] != [*optimizers] or last >= len(variables):
+            raise CheckpointError(
+                f"{found.path}: it does not fit a model with {len(variables)} variables and the "
+                f"optimizers {', '.join(optimizers)}. Build the same model before fit."
+            )
+        for name, places in trained.items():
+            if places:
+                build_for([variables[place] for place in places], optimizers[name])
+
     def _variables(self) -> list[Any]:
-        """Every variable of model and optimizer once, in a fixed order."""
-        state = variables_of(self.model.optimizer, as_listed=True)
+        """Every variable of model and optimizers once, in a fixed order."""
+        optimizers = self._optimizers().values()
+        state = [v for one in optimizers for v in variables_of(one, as_listed=True)]
         every = [*without_tables(self.model.variables), *state]
         return list({id(v): v for v in every}.values())
 
@@ -368,11 +419,16 @@ def _state(party: Party, found: Found) -> dict[str, Any]:
     state = job.state_of(found, party.node, party.place, from_saved)
     if (
         not isinstance(state, dict)
-        or set(state) - {"monitors", "position"} != PARTS
+        or set(state) - OPTIONAL != PARTS
         or not isinstance(state["epoch"], int)
     ):
         raise _foreign(found)
     return state
+
+
+def _listed(gossip: Any) -> list[Any]:
+    """The saved states of all distributed optimizers; None for one that had not begun."""
+    return gossip if isinstance(gossip, list) else [gossip]
 
 
 def _foreign(found: Found) -> CheckpointError:
@@ -384,9 +440,10 @@ def _mean(found: Found, layers: Mapping[str, str], buffers: Iterable[int]) -> di
     files = Merge(found)
     try:
         gossip = files.plain(["gossip"])
-        if not all(one is None or (isinstance(one, dict) and "mass" in one) for one in gossip):
+        begun = [[one for one in _listed(its) if one is not None] for its in gossip]
+        if not all(isinstance(one, dict) and "mass" in one for its in begun for one in its):
             raise _foreign(found)
-        masses = [1.0 if one is None else float(one["mass"]) for one in gossip]
+        masses = common_masses(begun)
         state = {
             "epoch": files.first(["epoch"], from_saved),
             "gossip": gossip[0],
@@ -398,10 +455,10 @@ def _mean(found: Found, layers: Mapping[str, str], buffers: Iterable[int]) -> di
                 buffers={*map(str, buffers)},
             ),
         }
-        for part in {"monitors", "position"}.intersection(files.plain([])[0]):
+        for part in OPTIONAL.intersection(files.plain([])[0]):
             state[part] = files.first([part], from_saved)
     finally:
         files.close()
     if session.current().world.rank == 0:
-        files.warn([gossip[0] or {}])
+        files.warn(begun[0])
     return state

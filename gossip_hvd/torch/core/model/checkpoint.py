@@ -28,17 +28,19 @@ from gossip_hvd.adapter.registry import collect_dropped_models, running
 from gossip_hvd.checkpoint import job
 from gossip_hvd.checkpoint.content import Content
 from gossip_hvd.checkpoint.directories import located
-from gossip_hvd.checkpoint.job import RESTORE, Found, Party
+from gossip_hvd.checkpoint.job import RESTORE, SAVE, Found, Party
 from gossip_hvd.checkpoint.joining import CheckpointJoins, checkpoint_joins
-from gossip_hvd.checkpoint.merge import Merge
+from gossip_hvd.checkpoint.merge import Merge, common_masses
 from gossip_hvd.checkpoint.together import load_newest, with_all_ranks
 from gossip_hvd.errors import CheckpointError, ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.checks.local_parameters import local_among
 from gossip_hvd.torch.core.model.buffers import saved_buffers
+from gossip_hvd.torch.core.model.other_optimizers import PREFIX, Other, other_optimizers
 from gossip_hvd.torch.core.model.resuming import TorchLoopState
 from gossip_hvd.torch.core.model.saved import FORMAT, from_saved
 from gossip_hvd.torch.core.operations.dtensors import SHARDING, as_shards, load_shards, state_of
+from gossip_hvd.torch.core.operations.trusted import trust_options
 from gossip_hvd.torch.core.operations.values import KINDS
 from gossip_hvd.torch.core.step.events import trainings
 from gossip_hvd.torch.core.step.torch_front import TorchGossip
@@ -87,8 +89,11 @@ def save_checkpoint(
     extra: Any = None,
     keep: int = 3,
     drain: bool = False,
+    whole: bool = True,
 ) -> Path:
     """Save the whole job, between two steps; all ranks must call this.
+
+    The checkpoint also holds the distributed optimizers that you do not name, and what they train.
 
     Args:
         directory: the folder of all checkpoints of this job: one that all nodes share, or a local
@@ -101,6 +106,7 @@ def save_checkpoint(
         keep: how many whole checkpoints of this training to keep. Another training begins with a
             new model that has not restored from the directory.
         drain: whether to complete an exchange that is in flight, instead of saving it too.
+        whole: False to save only the ``model`` and ``optimizer`` that you name.
 
     Returns:
         The folder of this checkpoint.
@@ -119,7 +125,28 @@ def save_checkpoint(
     """
     if keep < 1:
         raise ConfigError(f"keep={keep}: expected 1 checkpoint or more.")
-    models, optimizers = by_name(model), by_name(optimizer)
+    named = by_name(model), by_name(optimizer)
+    others = other_optimizers(named[0].values(), named[1].values(), SAVE) if whole else {}
+    targets = _with_others(named, others)
+    path = _save(located(directory), targets, _trained(*named), extra, keep, drain)
+    if joins := _joins():
+        parts = _parts(*targets)
+        joins.admit(located(directory), lambda: [parts.collect(), extra, path.name])
+    return path
+
+
+def _with_others(named: Targets, others: Mapping[str, Other]) -> Targets:
+    return (
+        named[0] | {name: one.model for name, one in others.items() if one.model is not None},
+        named[1] | {name: one.optimizer for name, one in others.items()},
+    )
+
+
+def _save(
+    directory: Path, targets: Targets, trained: list[object], extra: Any, keep: int, drain: bool
+) -> Path:
+    models, optimizers = targets
+    trust_options(optimizers.values())
     gossip = {name: one.state_dict(drain=drain) for name, one in _gossips(optimizers).items()}
 
     def content() -> Content:
@@ -138,13 +165,9 @@ def save_checkpoint(
             messages.warn(f"changed containers: {text}", f"save_checkpoint: {text}", once=True)
         return found
 
-    trained = _trained(models, optimizers)
-    path = with_all_ranks(lambda party: job.save(party, located(directory), content, keep, trained))
+    path = with_all_ranks(lambda party: job.save(party, directory, content, keep, trained))
     if session.current().world.rank == 0:
         messages.detail(f"saved {path}")
-    if joins := _joins():
-        parts = _parts(models, optimizers)
-        joins.admit(located(directory), lambda: [parts.collect(), extra, path.name])
     return path
 
 
@@ -154,6 +177,7 @@ def restore(
     model: Model | Mapping[str, Model] | None = None,
     optimizer: Optimizer | Mapping[str, Optimizer] | None = None,
     merge: bool = False,
+    whole: bool = True,
 ) -> Restored | None:
     """Load the newest checkpoint that is complete on every node; all ranks must call this.
 
@@ -163,6 +187,9 @@ def restore(
     are those of rank 0, except that running statistics are averaged. Parameters that a plain
     optimizer trains on each rank, beside a distributed one, are not averaged: each rank gets its
     own, or keeps its present values if the number of ranks has changed.
+
+    Distributed optimizers that neither this call nor ``save_checkpoint`` has named are restored
+    too, with what they train, if they have made no step yet. So create all of them first.
 
     On a machine that returns to a running job, this call waits for the next ``save_checkpoint`` of
     the others, loads what they save there, and joins them. If their loop uses ``gossip.steps`` or
@@ -174,6 +201,7 @@ def restore(
         optimizer: an optimizer, or a dictionary of optimizers by name, as for ``save_checkpoint``.
         merge: whether to start from the mean even if the nodes are the same, to continue with
             another method or other options.
+        whole: False to load only the ``model`` and ``optimizer`` that you name, as for fine-tuning.
 
     Returns:
         What was found, or None if no save into the directory has ever ended.
@@ -190,21 +218,38 @@ def restore(
         >>> found.extra["epoch"] + 1 if found else 0
         0
     """
-    return restore_into(directory, lambda _: (by_name(model), by_name(optimizer)), merge)
+    return restore_into(directory, lambda _: (by_name(model), by_name(optimizer)), merge, whole)
 
 
 def restore_into(
-    directory: str | Path, targets: Callable[[Collection[str] | None], Targets], merge: bool
+    directory: str | Path,
+    named: Callable[[Collection[str] | None], Targets],
+    merge: bool,
+    whole: bool,
 ) -> Restored | None:
     """Do what ``restore`` does, for a caller that fits its names to the checkpoint.
 
     Args:
         directory: as for ``restore``.
-        targets: returns what is to be loaded, given the names of the checkpoint's distributed
+        named: returns what is to be loaded, given the names of the checkpoint's distributed
             optimizers; given None, all that may be loaded.
         merge: as for ``restore``.
+        whole: as for ``restore``.
     """
-    models, optimizers = targets(None)
+    given = named(None)
+    every = other_optimizers(given[0].values(), given[1].values(), RESTORE) if whole else {}
+    # One that has stepped may be another training, which must not go back with this one.
+    others = {
+        name: one
+        for name, one in every.items()
+        if not _gossips({name: one.optimizer})[name].round or (given[1] and one.trains_named)
+    }
+
+    def targets(saved: Collection[str]) -> Targets:
+        return _with_others(named(saved), {n: one for n, one in others.items() if n in saved})
+
+    models, optimizers = _with_others(given, others)
+    trust_options(optimizers.values())
     gossips = _gossips(optimizers)
     if joins := _joins():
         joins.directory = located(directory)
@@ -214,7 +259,7 @@ def restore_into(
         gossip.drain()
     loaded = load_newest(
         located(directory),
-        [*_trained(models, optimizers), *optimizers.values()],
+        [*_trained(*given), *given[1].values()],
         own=None if merge else _own,
         mean=lambda found: _mean(found, targets),
         load=lambda state, _: _load(state, targets),
@@ -233,7 +278,20 @@ def restore_into(
     if not merged:
         party.together(RESTORE, lambda: _set_generators(state["random"]))
     _log_restored(party, found, merged)
+    if whole and given[1]:
+        _warn_of_absent({name for name in state["gossip"] if name.startswith(PREFIX)} - {*every})
     return Restored(found.path, state["extra"], merged, rounds)
+
+
+def _warn_of_absent(names: Collection[str]) -> None:
+    if names:
+        messages.warn(
+            "other optimizers",
+            f"the checkpoint also holds {len(names)} distributed optimizers that are not restored, "
+            "since this job has no such ones beside those that restore names. Create all "
+            "optimizers before you restore, or pass whole=False.",
+            where="rank_0",
+        )
 
 
 def _trained(models: Mapping[str, Model], optimizers: Mapping[str, Optimizer]) -> list[object]:
@@ -304,7 +362,7 @@ def _mean(found: Found, targets: Callable[[Collection[str]], Targets]) -> dict[s
     files = Merge(found, KINDS)
     try:
         gossip = files.plain(["gossip"])
-        masses = _masses(gossip)
+        masses = common_masses(rank.values() for rank in gossip)
         models, optimizers = targets(gossip[0])
         models = {n: _as_saved(m, partial(files.has_key, ["model", n])) for n, m in models.items()}
         local = {name: _local(files, name, model) for name, model in models.items()}
@@ -391,22 +449,6 @@ def _warn_of_local(files: Merge, keys: list[str]) -> None:
 def _layer_of(key: str) -> str:
     """The module to which an entry of a ``state_dict`` belongs, with its parametrizations."""
     return key.rpartition(".")[0].partition("parametrizations.")[0].removesuffix(".")
-
-
-def _masses(gossip: list[Any]) -> list[float]:
-    """By old rank, the weight of its node in the mean."""
-    try:
-        every = [{float(s["mass"]) for s in rank.values()} or {1.0} for rank in gossip]
-    except (AttributeError, KeyError, TypeError, ValueError):
-        raise CheckpointError(
-            "the saved state of the gossip has no weights of its nodes: it is damaged."
-        ) from None
-    if any(len(masses) != 1 for masses in every):
-        raise CheckpointError(
-            "several optimizers give the nodes different weights (method 'sgp'), so their models "
-            "have no common mean: restore with as many nodes as before."
-        )
-    return [mass for masses in every for mass in masses]
 
 
 def _load(state: Any, targets_of: Callable[[Collection[str]], Targets]) -> None:

@@ -18,6 +18,7 @@ from gossip_hvd.torch.core.model.saved import FORMAT
 from gossip_hvd.torch.core.operations import dtensors
 from gossip_hvd.torch.core.operations.digests import digest_of
 from gossip_hvd.torch.core.operations.pieces import is_wrapper
+from gossip_hvd.torch.core.operations.trusted import trust_options
 from gossip_hvd.torch.core.step.events import trainings
 
 MARKS = ("_wrapped_by_lr_sched", "_with_counter")
@@ -35,6 +36,7 @@ class TorchLoopState(LoopState):
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
         self.parts = dict(parts)
+        trust_options(self.parts.values())
 
     @property
     def has_trained(self) -> bool:

@@ -19,6 +19,7 @@ from gossip_hvd.torch.core.operations.pieces import pieces, transfer_pieces
 from gossip_hvd.torch.core.operations.process_sets import has_own_operations
 from gossip_hvd.torch.core.operations.shards import broadcast_shards
 from gossip_hvd.torch.core.operations.tensors import SUPPORTED
+from gossip_hvd.torch.core.operations.trusted import trust_options
 from gossip_hvd.torch.core.operations.values import KINDS, TENSORS, on_the_host
 
 
@@ -46,6 +47,7 @@ def _broadcast(
 ) -> None:
     current = session.current()
     is_root = current.world.rank == root_rank
+    trust_options([optimizer])
     named = [*enumerate(p for group in optimizer.param_groups for p in group["params"])]
     if sharded := any(dtensors.is_dtensor(p) for _, p in named):  # Each rank of its node sends.
         dtensors.require_node_meshes(name, ((f"parameter {i}", p) for i, p in named))

@@ -2,16 +2,32 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import numpy as np
 import torch
 
-from gossip_hvd.checkpoint.value_types import COMMON, OBJECT, Kind, Kinds, exactly
+from gossip_hvd.checkpoint.value_types import (
+    COMMON,
+    OBJECT,
+    Kind,
+    Kinds,
+    address_of,
+    class_of,
+    exactly,
+    refuse_others,
+)
 from gossip_hvd.errors import CheckpointError
+from gossip_hvd.torch.core.operations.trusted import TRUSTED
 
 TENSORS = (torch.Tensor,)
 """The types that are stored as tensors. A ``Parameter`` is converted first, see ``KINDS``."""
+
+CPU = torch.device("cpu")
+
+RARE_DTYPES = re.compile(r"torch\.(complex32|bits\w+|float4_\w+|float8_(?!e4m3fn$|e5m2$)\w+)")
+"""Those that files have no name for; their bits are saved as integers."""
 
 
 def on_the_host(tensor: torch.Tensor, where: str) -> torch.Tensor:
@@ -22,9 +38,9 @@ def on_the_host(tensor: torch.Tensor, where: str) -> torch.Tensor:
         where: its place in the state, for errors.
 
     Raises:
-        CheckpointError: for a quantized tensor, or one of device "meta".
+        CheckpointError: for a tensor that is not plain, such as one of device "meta".
     """
-    if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_meta:
+    if tensor.layout != torch.strided or tensor.is_quantized or tensor.is_nested or tensor.is_meta:
         raise CheckpointError(
             f"{where} is a {tensor.type()} ({tensor.layout}, device {tensor.device}), which cannot "
             "be saved: give a dense tensor with values."
@@ -92,6 +108,66 @@ def _sparse_tensor(saved: list[Any]) -> torch.Tensor:
     return torch.sparse_coo_tensor(indices, values, device="cpu", **how)._coalesced_(is_coalesced)
 
 
+def _quantized_parts(tensor: torch.Tensor) -> list[Any]:
+    """Codes, scale and zero point; with several of these, also their axis."""
+    if tensor.dtype not in (torch.qint8, torch.quint8, torch.qint32):
+        raise ValueError("whose codes are packed: save its int_repr()")
+    if tensor.qscheme() == torch.per_tensor_affine:
+        return [tensor.int_repr(), tensor.q_scale(), tensor.q_zero_point()]
+    points = tensor.q_per_channel_zero_points()
+    return [tensor.int_repr(), tensor.q_per_channel_scales(), points, tensor.q_per_channel_axis()]
+
+
+def _quantized_tensor(saved: list[Any]) -> torch.Tensor:
+    if len(saved) == 3:
+        return torch._make_per_tensor_quantized_tensor(*saved)
+    return torch._make_per_channel_quantized_tensor(*saved)
+
+
+def _bits(tensor: torch.Tensor) -> list[Any]:
+    integers = getattr(torch, f"int{8 * tensor.element_size()}")
+    return [tensor.detach().view(integers), tensor.dtype]
+
+
+def _has_attributes(tensor: torch.Tensor) -> bool:
+    """Whether the program has given it some; PyTorch's own marks begin with an underscore."""
+    return not all(name.startswith("_") for name in vars(tensor))
+
+
+def _is_subclass(kind: type) -> bool:
+    return issubclass(kind, torch.Tensor) and not hasattr(kind, "__del__")
+
+
+def _subclass_parts(tensor: torch.Tensor) -> list[Any]:
+    """Class, values and attributes; a wrapper has its values in attributes, and only a form."""
+    kind = type(tensor)
+    refuse_others(tensor, [*vars(tensor)])
+    with torch._C.DisableTorchFunctionSubclass():
+        values: Any = [tensor.shape, tensor.stride(), tensor.dtype]
+        if kind.__torch_dispatch__ is torch.Tensor.__torch_dispatch__:
+            values = tensor.detach()
+        elif not hasattr(kind, "__tensor_flatten__"):
+            raise ValueError("which does not say where its values are: give a plain tensor")
+        return [address_of(kind), values, tensor.requires_grad, dict(vars(tensor))]
+
+
+@torch.inference_mode(False)
+def _subclass_tensor(saved: list[Any]) -> torch.Tensor:
+    address, values, requires_grad, attributes = saved
+    kind: Any = class_of(address)
+    if not _is_subclass(kind):
+        raise ValueError(f"{kind.__name__} is no class of tensors")
+    if isinstance(values, torch.Tensor):
+        made = torch.Tensor._make_subclass(kind, values, requires_grad)
+    else:
+        shape, strides, dtype = values
+        made = torch.Tensor._make_wrapper_subclass(
+            kind, shape, strides, dtype=dtype, device=CPU, requires_grad=requires_grad
+        )
+    vars(made).update(attributes)
+    return made
+
+
 KINDS: Kinds = (
     *COMMON,
     Kind(
@@ -112,6 +188,28 @@ KINDS: Kinds = (
     Kind("torch.device", lambda kind: kind is torch.device, str, torch.device),
     exactly(np.ndarray, _from_array, _to_array),
     Kind("torch.sparse", lambda _: False, _sparse_parts, _sparse_tensor, tensors=_is_sparse),
+    Kind(
+        "torch.quantized",
+        lambda _: False,
+        _quantized_parts,
+        _quantized_tensor,
+        tensors=lambda tensor: tensor.is_quantized,
+    ),
+    Kind(
+        "torch.bits",
+        lambda _: False,
+        _bits,
+        lambda saved: saved[0].view(saved[1]),
+        tensors=lambda tensor: bool(RARE_DTYPES.fullmatch(str(tensor.dtype))),
+    ),
+    Kind(
+        "torch.subclass",
+        lambda kind: kind is not torch.Tensor and _is_subclass(kind),
+        _subclass_parts,
+        _subclass_tensor,
+        tensors=_has_attributes,
+    ),
     OBJECT,
+    *TRUSTED,
 )
 """How each type of value is converted to plain values and tensors, and back."""
