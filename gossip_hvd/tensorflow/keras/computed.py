@@ -1,8 +1,8 @@
 """``compute_gradients`` of Keras 2: averaged, as with Horovod, so that a program can clip them.
 
 ``apply_gradients`` cannot know where its gradients come from, and averages them again, which
-changes nothing where they are equal. So the average here has no factor and runs no round, and
-``apply_gradients`` makes a sum of it or accumulates it, if the program has asked for that.
+changes nothing where they are equal. So the average here runs no round. With ``op=hvd.Sum`` it is
+multiplied by the number of ranks, and ``apply_gradients`` divides by that before it adds again.
 ``minimize``, and with it ``fit``, averages only once.
 """
 
@@ -16,7 +16,6 @@ from typing import Any
 
 import numpy as np
 
-from gossip_hvd import messages
 from gossip_hvd.adapter.variables.framework import ABSENT
 from gossip_hvd.adapter.variables.training import VariablesTraining
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
@@ -25,6 +24,41 @@ _first: weakref.WeakKeyDictionary[VariablesTraining, dict[object, tuple[list[int
     weakref.WeakKeyDictionary()
 )
 """What ranks have agreed on in the first graph for some variables; they trace later ones alone."""
+
+_summed: weakref.WeakKeyDictionary[VariablesTraining, dict[object, int]] = (
+    weakref.WeakKeyDictionary()
+)
+"""For the variables whose gradients the program gets as sums: over how many ranks."""
+
+
+def reduced(
+    training: VariablesTraining, gradients: Sequence[Any], variables: Sequence[Any]
+) -> list[Any]:
+    """The mean of each gradient, or with ``op=hvd.Sum`` the sum over all ranks."""
+    means, framework = averaged(training, gradients, variables), training.framework
+    if training.how.op != framework.hvd.Sum:
+        return means
+    size = training.model.session.world.size
+    _summed.setdefault(training, {}).update(dict.fromkeys(map(framework.key, variables), size))
+    return [_scaled(mean, size) for mean in means]
+
+
+def as_terms(
+    training: VariablesTraining, gradients: Sequence[Any], variables: Sequence[Any]
+) -> list[Any]:
+    """Turn the sums of ``reduced`` into this rank's terms of the same sums.
+
+    As under Horovod, a program that has asked for reduced gradients once is taken to apply those.
+    """
+    sizes, key = _summed.get(training, {}), training.framework.key
+    pairs = zip(gradients, variables, strict=True)
+    return [_scaled(gradient, 1 / sizes.get(key(variable), 1)) for gradient, variable in pairs]
+
+
+def _scaled(gradient: Any, factor: float) -> Any:
+    if gradient is None or factor == 1:
+        return gradient
+    return import_module("gossip_hvd.tensorflow.averaging").scaled(gradient, np.float64(factor))
 
 
 def averaged(
@@ -35,8 +69,6 @@ def averaged(
     everywhere = training.model.may_all_reduce and not current.roster.stays_alone
     if how.process_set is None and not everywhere:
         return list(gradients)
-    if how.op != framework.hvd.Average:
-        _warn_of_sum(training)
     kinds, weight = _agreed(training, everywhere, gradients, variables)
     places = [i for i, kind in enumerate(kinds) if kind != ABSENT]
     own = [framework.of_kind(kinds[i], gradients[i], variables[i]) for i in places]
@@ -74,14 +106,3 @@ def _agreed(
         known[key] = every[:, 1:].max(0).astype(int).tolist(), weight / every[:, 0].mean()
     kinds, weight = known[key]
     return [max(pair) for pair in zip(mine, kinds, strict=True)], float(weight)
-
-
-def _warn_of_sum(training: VariablesTraining) -> None:
-    messages.warn(
-        "own gradients",
-        "with op=hvd.Sum, compute_gradients returns the mean of the ranks' gradients, and "
-        "apply_gradients steps with their sum. Horovod returns the sum, so divide a threshold for "
-        "clipping by the number of ranks, or give the optimizer clipnorm or global_clipnorm.",
-        where="rank_0",
-        once_for=training,
-    )

@@ -21,7 +21,7 @@ from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.keras.arguments import passes_of
 from gossip_hvd.tensorflow.keras.backend import framework
-from gossip_hvd.tensorflow.keras.computed import averaged
+from gossip_hvd.tensorflow.keras.computed import as_terms, reduced
 from gossip_hvd.tensorflow.keras.traced_scale import (
     early_scale,
     needs_second_trace,
@@ -201,6 +201,8 @@ class Keras2Step(_Base):  # type: ignore[misc]
 
     def _step(self, update: Update, grads: list[Any], trained: list[Any], rate: list[Any]) -> Any:
         """Average, update and exchange; of several passes only the last one does."""
+        if not _minimizing.get():
+            grads = as_terms(self._gossip_adapter, grads, trained)
 
         def whole(own: list[Any]) -> Any:
             result = update(self._average(own, trained, rate))
@@ -300,7 +302,7 @@ class Keras2Step(_Base):  # type: ignore[misc]
         grads, variables = [g for g, _ in pairs], [v for _, v in pairs]
         # ``apply_gradients`` scales the local ones, which this factor leaves as they are.
         factor = session.number("size") if self._local.scales else 1
-        average = partial(averaged, self._gossip_adapter)
+        average = partial(reduced, self._gossip_adapter)
         means = self._local.averaged(average, grads, variables, factor)
         return list(zip(means, variables, strict=True))
 

@@ -53,9 +53,9 @@ def test_compute_gradients_averages_before_the_program_clips(me: Rank) -> None:
 
 @pytest.mark.keras2
 @on_ranks(TWO)
-def test_compute_gradients_averages_also_for_a_sum_and_for_accumulation(me: Rank) -> None:
+def test_compute_gradients_reduces_also_for_a_sum_and_for_accumulation(me: Rank) -> None:
     passes = {"backward_passes_per_step": 2, "average_aggregated_gradients": True}
-    for options, moved in (({"op": hvd.Sum}, 2 * 4), (passes, 2)):
+    for options, returned, moved in (({"op": hvd.Sum}, 4, 2 * 4), (passes, 2, 2)):
         weight = tf.Variable(0.0)
         optimizer = hvd.DistributedOptimizer(
             keras.optimizers.SGD(1.0), method="allreduce", **options
@@ -64,21 +64,21 @@ def test_compute_gradients_averages_also_for_a_sum_and_for_accumulation(me: Rank
             with tf.GradientTape() as tape:
                 loss = (1.0 + 2 * me.rank) * weight
             pairs = optimizer.compute_gradients(loss, [weight], tape=tape)
-            assert pairs[0][0] == 2
+            assert pairs[0][0] == returned
             optimizer.apply_gradients(pairs)
         assert weight.numpy() == -moved
 
 
 @pytest.mark.keras2
 @on_ranks(TWO)
-def test_fit_averages_once_and_a_sum_is_named(me: Rank) -> None:
-    with patch.object(steps, "averaged") as averaged:
+def test_fit_and_minimize_reduce_once(me: Rank) -> None:
+    with patch.object(steps, "reduced") as reduced:
         trained(me, sgd(method="allreduce"), small())
-    assert not averaged.called
-    weight = tf.Variable(0.0)
-    with lines() as said:
-        sgd(method="allreduce", op=hvd.Sum).compute_gradients(lambda: 2 * weight, [weight])
-    assert any("global_clipnorm" in line for line in said) == (me.rank == 0)
+    assert not reduced.called
+    weight, optimizer = tf.Variable(0.0), sgd(method="allreduce", op=hvd.Sum)
+    optimizer.compute_gradients(lambda: 5 * weight, [weight])
+    optimizer.minimize(lambda: 5 * weight, [weight])
+    assert weight.numpy() == pytest.approx(-1)
 
 
 @pytest.mark.keras2
