@@ -42,6 +42,7 @@ class CheckpointJoins:
         self._session = current
         self.directory: Path | None = None
         self.admit_again: Callable[[], None] | None = None
+        self._interval, self._saved_at = math.inf, -math.inf
         self._has_saved = self._goes_on_together = False
         self._collect: Callable[[], Any] = dict
         self._load: Callable[[Any], None] = lambda _: None
@@ -66,12 +67,18 @@ class CheckpointJoins:
             finally:
                 self._collect = dict
 
+        step = self._session.terminator.step
+        self._interval, self._saved_at = step - self._saved_at, step
         if self._has_saved:
             commit()
         if self.directory and self._session.terminator.is_saving:
             self.admit_again = commit
         self._has_saved = True
         self._session.operations.on_submit = self._note_collective
+
+    def admits_every(self, reductions: int) -> bool:
+        """Return whether machines could join at the last two checkpoints, at most so far apart."""
+        return bool(self.directory) and not self._goes_on_together and self._interval <= reductions
 
     def _note_collective(self) -> None:
         self._goes_on_together = True

@@ -9,7 +9,8 @@ from __future__ import annotations
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -27,6 +28,9 @@ MARGIN = 5.0
 LOOK = 0.25
 """Seconds after which a waiting thread checks whether its wait must end."""
 
+OF_STEPS = "gossip_hvd."
+"""The names of the operations that belong to a step begin so."""
+
 
 class NamedOperations(ABC):
     """The named operations of one rank.
@@ -34,7 +38,8 @@ class NamedOperations(ABC):
     Attributes:
         rank: this one, as the program counts.
         sets: world ranks of every process set, by number.
-        on_submit: is called for every operation until the next step of an optimizer.
+        on_submit: is called for every operation until the next step of an optimizer, but not for
+            those that belong to a step.
         on_clear_cache: is called on all ranks after ``ask_to_clear_cache``; it must not wait.
     """
 
@@ -69,7 +74,7 @@ class NamedOperations(ABC):
             OperationError: if the name is in use, or the operations have ended.
         """
         refuse_in_child()
-        if (listener := self.on_submit) is not None:
+        if (listener := self.on_submit) is not None and not (name or "").startswith(OF_STEPS):
             listener()
         if name is None:
             name = self.next_name(kind, details.get("members", 0))
@@ -86,6 +91,15 @@ class NamedOperations(ABC):
         handle = self.submit(kind, name, flat, shapes, outputs, awaited=True, **details)
         pairs = zip(handle.wait(), shapes, strict=False)  # ``alltoall`` also gives its splits.
         return [one.reshape(shape if same else (-1, *shape[1:])) for one, shape in pairs], handle
+
+    @contextmanager
+    def unheard(self) -> Iterator[None]:
+        """Keep the library's own operations from ``on_submit``, which listens for the script's."""
+        listener, self.on_submit = self.on_submit, None
+        try:
+            yield
+        finally:
+            self.on_submit = listener
 
     def step(self, key: str) -> int:
         """Count one step of the optimizer with this key; cheap while nobody has joined.

@@ -6,6 +6,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from gossip_hvd.buffer.memory import Bytes, Memory
@@ -118,6 +119,8 @@ class Session:
         disconnect: closes those sockets, as the last part of ``shutdown``.
         has_horovod: False if ``torch.distributed`` replaces it.
         accepts_loss: whether the user has chosen what follows the loss of a node.
+        save_aside: saves the training beside the script's checkpoints, and returns the directory;
+            None until the script has restored or saved one.
         status: what ``run`` shows of the job; None outside ``run``, and before the first model.
         error_at_the_end: what ``shutdown`` raises after it has ended the job.
         services: the state that features keep for this job, by its class; see ``service``.
@@ -158,6 +161,7 @@ class Session:
     disconnect: Callable[[], None] = field(default=lambda: None)
     has_horovod: bool = True
     accepts_loss: bool = False
+    save_aside: Callable[[], Path] | None = None
     status: Status | None = None
     error_at_the_end: Exception | None = None
     services: dict[type, Any] = field(default_factory=dict)

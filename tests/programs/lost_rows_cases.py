@@ -12,6 +12,7 @@ import torch._dynamo  # Otherwise each machine would import it with its optimize
 from forked_machines import die, main, require, run_job, say
 
 from gossip_hvd.anywhere.rendezvous.lost_rows import NEAR
+from gossip_hvd.errors import PeerLostError
 from gossip_hvd.torch import ddp
 
 KILLED, TERMINATED = -signal.SIGKILL, 143
@@ -19,14 +20,17 @@ STEPS, LOST_IN, LATE = 60, 5, 6
 """A loss takes effect at most ``LATE`` steps after it."""
 
 
-def train(machine, loop, lost=1, end=die, **options):
-    """Train, and save as scripts do: on SIGTERM, and at the end on what was rank 0 at first."""
+def train(machine, loop, lost=1, end=die, saves_every=None, **options):
+    """Train, and save on SIGTERM or every few steps, and at the end on the first rank 0."""
     model = torch.nn.Linear(4, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     gossip, is_first = ddp.attach(model, optimizer, **options), ddp.rank() == 0
-    ddp.on_terminate(
-        lambda: say("saved", [step, gossip.save_checkpoint("saved", extra=step + 1).name])
-    )
+
+    def save():
+        say("saved", [step, gossip.save_checkpoint("saved", extra=step + 1).name])
+
+    if not saves_every:
+        ddp.on_terminate(save)
     torch.manual_seed(machine)
     for step in loop(gossip):
         if (machine, step) == (lost, LOST_IN):
@@ -35,6 +39,8 @@ def train(machine, loop, lost=1, end=die, **options):
         model(torch.randn(8, 4)).square().mean().backward()
         optimizer.step()
         say("step", step)
+        if saves_every and (step + 1) % saves_every == 0:
+            save()
     say("end", [is_first, model.weight.tolist()])
 
 
@@ -72,6 +78,36 @@ def case_survivors_wait_for_rank_0_which_then_saves_the_result():
         assert all(end.said("end") == [[False, weights]] for end in survivors)
 
 
+def case_a_loop_that_saves_often_waits_at_its_next_checkpoint():
+    ends = run_job(partial(train, loop=resuming, saves_every=1), returning=[1])
+    assert "waits until the lost machine" in require(ends, [0, KILLED, 0])
+    stays, _, again = ends
+    assert again.said("step")[0] <= LOST_IN + LATE + 1
+    assert stays.said("end")[0][1] == again.said("end")[0][1]
+
+
+def case_a_loop_that_saves_rarely_is_saved_where_it_does_not_resume_from():
+    def machine(number):
+        try:
+            train(number, lambda gossip: resuming(kept.append(gossip) or gossip), saves_every=50)
+        except PeerLostError:
+            (gossip,) = kept
+            weights = gossip._module.weight.tolist()
+            gossip._module.reset_parameters()
+            assert gossip.restore("saved") is None
+            say("rounds", gossip.restore("saved/after-loss").rounds[""])
+            assert gossip._module.weight.tolist() == weights
+            raise
+
+    kept = []
+    stays, _ = ends = run_job(machine)
+    text = require(ends, [1, KILLED])
+    assert "To wait for it is pointless" in text
+    assert "saved/after-loss. To resume" in text
+    assert "AssertionError" not in text
+    assert LOST_IN < stays.said("rounds")[0] == len(stays.said("step")) <= LOST_IN + LATE
+
+
 def case_a_wait_in_vain_ends_with_an_error():
     def machine(number):
         ddp.init()
@@ -95,9 +131,9 @@ def case_a_loop_does_not_go_far_to_let_a_machine_join():
 
 
 def case_survivors_train_on_if_asked_to():
-    ends = run_job(lambda machine: train(machine, plain, on_node_loss="continue"))
-    require(ends, [0, KILLED])
-    assert (ends[0].said("step"), ends[0].said("saved")) == ([*range(STEPS)], [])
+    ends = run_job(lambda machine: train(machine, plain, lost=0, on_node_loss="continue"))
+    assert "nobody saves until that machine returns" in require(ends, [KILLED, 0])
+    assert (ends[1].said("step"), ends[1].said("saved")) == ([*range(STEPS)], [])
 
 
 main(globals())

@@ -2,7 +2,8 @@
 
 They train on only if they take those rows over, or if the user has asked for it. Otherwise all save
 after the same iteration, as on SIGTERM, and wait where the loop lets machines join. If it has no
-such place, or the machine does not come, the job ends with an error.
+such place, or the machine does not come, the job ends with an error. A script without a function
+for SIGTERM is saved by ``Session.save_aside``.
 
 A trainer saves by itself, so its ``TrainingLoop`` decides when, and only waits here.
 """
@@ -14,9 +15,10 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from gossip_hvd import messages
+from gossip_hvd.advice import name_of
 from gossip_hvd.anywhere.rendezvous.run_folder import LEFT, mark_run
 from gossip_hvd.checkpoint.joining import CheckpointJoins
-from gossip_hvd.errors import PeerLostError
+from gossip_hvd.errors import CheckpointError, PeerLostError
 from gossip_hvd.failures.step_agreement import Wish
 from gossip_hvd.job import stopping
 from gossip_hvd.job.agreement import gather_values
@@ -49,6 +51,7 @@ class LostRows:
         self._joins = 0  # as of the last step
         self._saved_at: int | None = None  # ``Terminator.step``, if the job is to wait
         self._is_waiting = False
+        self._saved_aside = ""  # a sentence that says where
 
     @property
     def needs_all(self) -> bool:
@@ -85,12 +88,36 @@ class LostRows:
         has_grown = self._joins != current.roster.joins  # That machine is not at this place.
         if self._is_left_alone or has_grown or not self._agree_on_loss():
             return
+        is_first = self._saved_at is None
+        if is_first:
+            self._save_aside()
         if admit:
             self.wait("the job", admit)
-        elif self._saved_at is None and not current.roster.joins_at_checkpoints:
+        elif is_first and (not current.roster.joins_at_checkpoints or self._saves_often(joins)):
             self._saved_at = current.terminator.step
         else:
-            self._end("a machine is lost, and this loop has no place near where it could join")
+            self._end(
+                "a machine is lost. To wait for it is pointless: this loop has no place near where "
+                "it could join and learn its step. To make one, give "
+                f"{name_of('hvd.on_terminate')} a function that saves where the script restores"
+            )
+
+    def _saves_often(self, joins: CheckpointJoins | None) -> bool:
+        """Return whether the script soon saves where it restores from; machines can join there."""
+        is_near = bool(joins and joins.admits_every(NEAR))
+        return any(self._gather(is_near))  # A machine that has just joined does not know.
+
+    def _save_aside(self) -> None:
+        """Save if the script has not just done so, and has shown where its checkpoints are."""
+        current, self._saved_aside = self._session, ""
+        save = current.save_aside
+        if current.terminator.callbacks or not all(self._gather(bool(save))) or save is None:
+            return
+        try:
+            with current.operations.unheard():
+                self._saved_aside = f" Its models and optimizers are saved in {save()}."
+        except CheckpointError as error:
+            messages.warn("not saved", f"a machine is lost, and {error}", where="machine")
 
     def at_commit(self, admit: Callable[[], None]) -> None:
         """Let machines join by ``admit``, and wait for one if the job has saved for that."""
@@ -107,13 +134,14 @@ class LostRows:
 
     def _agree_on_loss(self) -> bool:
         """Return whether rows are missing; a machine that leaves takes no part in the gather."""
+        every = self._gather(self.needs_all)
+        return any(every) and len(every) < self._session.roster.data_shard[1]
+
+    def _gather(self, mine: bool) -> list[bool]:
         current = self._session
         # A machine that joins later does not miss this operation; see ``checkpoint/joining.py``.
-        listener, current.operations.on_submit = current.operations.on_submit, None
-        with current.patient():  # Another machine may save for longer.
-            every = gather_values(current.world, self.needs_all, "the loss of a machine")
-        current.operations.on_submit = listener
-        return any(every) and len(every) < current.roster.data_shard[1]
+        with current.operations.unheard(), current.patient():  # Another one may save for longer.
+            return gather_values(current.world, mine, "the loss of a machine")
 
     # Waiting -----------------------------------------------------------------------------------
 
@@ -150,8 +178,9 @@ class LostRows:
     def _end(self, cause: str) -> NoReturn:
         mark_run(LEFT)
         raise PeerLostError(
-            f"{cause}. No other one has its rows, so the training ends unfinished. To resume from "
-            f"the last checkpoint, start all machines again. {REMEDY}."
+            f"{cause}. No other machine has its rows, so the training ends unfinished."
+            f"{self._saved_aside} To resume from the script's last checkpoint, start all machines "
+            f"again. {REMEDY}."
         )
 
 

@@ -234,7 +234,7 @@ class Two(keras.Model):
         for part, optimizer in zip(self.parts, (self.first, *self.more), strict=True):
             pulls = [TENSOR(w.numpy() - float(batch[0][0, 0])) for w in part.weights]
             apply(optimizer, pulls, part.weights)
-        return {}
+        return {"loss": TENSOR(0.0)}
 
 
 @on_ranks(TWO_NODES)

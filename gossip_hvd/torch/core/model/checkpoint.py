@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
@@ -47,6 +48,9 @@ from gossip_hvd.torch.core.step.torch_front import TorchGossip
 
 PARTS = ("model", "optimizer", "gossip")
 """Parts of the state that are dictionaries by name."""
+
+ASIDE = "after-loss"
+"""The folder, inside the script's directory, of what is saved when a machine is lost."""
 
 Model = torch.nn.Module
 Optimizer = torch.optim.Optimizer
@@ -129,10 +133,30 @@ def save_checkpoint(
     others = other_optimizers(named[0].values(), named[1].values(), SAVE) if whole else {}
     targets = _with_others(named, others)
     path = _save(located(directory), targets, _trained(*named), extra, keep, drain)
+    _prepare_for_loss(located(directory), named)
     if joins := _joins():
         parts = _parts(*targets)
         joins.admit(located(directory), lambda: [parts.collect(), extra, path.name])
     return path
+
+
+def _prepare_for_loss(directory: Path, named: Targets) -> None:
+    """Let the job save by itself if it must stop, in a folder that the script does not resume from.
+
+    Only the script knows its ``extra``, so it would take such a checkpoint for another step's.
+    """
+    aside, counts = directory.absolute() / ASIDE, [*map(len, named)]
+    models, optimizers = WeakValueDictionary(named[0]), WeakValueDictionary(named[1])
+
+    def save() -> Path:
+        left = dict(models), dict(optimizers)
+        if [*map(len, left)] != counts:  # The script has passed a copy or a wrapper.
+            left = {}, {}
+        others = other_optimizers(left[0].values(), left[1].values(), SAVE)
+        _save(aside, _with_others(left, others), _trained(*left), None, keep=1, drain=False)
+        return aside
+
+    session.current().save_aside = save
 
 
 def _with_others(named: Targets, others: Mapping[str, Other]) -> Targets:
@@ -237,6 +261,7 @@ def restore_into(
         whole: as for ``restore``.
     """
     given = named(None)
+    _prepare_for_loss(located(directory), given)
     every = other_optimizers(given[0].values(), given[1].values(), RESTORE) if whole else {}
     # One that has stepped may be another training, which must not go back with this one.
     others = {
