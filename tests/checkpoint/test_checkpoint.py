@@ -152,7 +152,9 @@ def test_a_checkpoint_that_only_some_nodes_have_does_not_count_as_kept(tmp_path:
     change_a_bit(disks[0] / name_of(4))
     assert found() == 1, "keep=2 must keep two checkpoints that all nodes have"
     store(5, keep=2)
-    assert [folder.numbers(disk) for disk in disks] == [[4, 5], [4, 5]]
+    assert all(1 in folder.numbers(disk) for disk in disks), "the damaged one does not count"
+    store(6, keep=2)
+    assert [folder.numbers(disk) for disk in disks] == [[5, 6], [5, 6]]
     assert found() == 5
 
 

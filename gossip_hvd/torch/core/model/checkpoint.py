@@ -145,12 +145,12 @@ def _prepare_for_loss(directory: Path, named: Targets) -> None:
 
     Only the script knows its ``extra``, so it would take such a checkpoint for another step's.
     """
-    aside, counts = directory.absolute() / ASIDE, [*map(len, named)]
+    aside, count = directory.absolute() / ASIDE, len(named[0]) + len(named[1])
     models, optimizers = WeakValueDictionary(named[0]), WeakValueDictionary(named[1])
 
     def save() -> Path:
         left = dict(models), dict(optimizers)
-        if [*map(len, left)] != counts:  # The script has passed a copy or a wrapper.
+        if len(left[0]) + len(left[1]) < count:  # The script has passed a copy or a wrapper.
             left = {}, {}
         others = other_optimizers(left[0].values(), left[1].values(), SAVE)
         _save(aside, _with_others(left, others), _trained(*left), None, keep=1, drain=False)

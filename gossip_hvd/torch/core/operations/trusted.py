@@ -35,7 +35,7 @@ def trust_options(optimizers: Iterable[torch.optim.Optimizer]) -> None:
 
 def _safe_globals() -> list[Any]:
     """Return what the program has allowed ``torch.load``; PyTorch before 2.4 has no such list."""
-    listed = getattr(torch.serialization, "get_safe_globals", list)()
+    listed: list[Any] = getattr(torch.serialization, "get_safe_globals", list)()
     return [one[0] if isinstance(one, tuple) else one for one in listed]
 
 

@@ -158,7 +158,7 @@ def _subclass_tensor(saved: list[Any]) -> torch.Tensor:
     if not _is_subclass(kind):
         raise ValueError(f"{kind.__name__} is no class of tensors")
     if isinstance(values, torch.Tensor):
-        made = torch.Tensor._make_subclass(kind, values, requires_grad)
+        made: torch.Tensor = torch.Tensor._make_subclass(kind, values, requires_grad)
     else:
         shape, strides, dtype = values
         made = torch.Tensor._make_wrapper_subclass(
