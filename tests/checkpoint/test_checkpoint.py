@@ -155,7 +155,7 @@ def test_a_checkpoint_that_only_some_nodes_have_does_not_count_as_kept(tmp_path:
     assert all(1 in folder.numbers(disk) for disk in disks), "the damaged one does not count"
     store(6, keep=2)
     assert [folder.numbers(disk) for disk in disks] == [[5, 6], [5, 6]]
-    assert found() == 5
+    assert found() == 6
 
 
 def test_a_node_with_an_empty_disk_deletes_no_checkpoint_of_other_nodes(
