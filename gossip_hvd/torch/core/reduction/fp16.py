@@ -31,8 +31,13 @@ def dividing_first(ranks: int) -> dict[str, Any]:
     return {"op": horovod.Sum, "prescale_factor": 1.0 / ranks, "postscale_factor": 1.0}
 
 
-def outside_range(members: Sequence[Named], ranks: int, *, is_mean: bool) -> torch.Tensor:
-    """Return a flag for each gradient; a mean of so many ranks divides before it sums."""
+def range_flags(
+    members: Sequence[Named], ranks: int, *, is_mean: bool, needs_exact: bool
+) -> torch.Tensor:
+    """Return whether each gradient must stay exact, and last whether any is not finite.
+
+    A mean of so many ranks divides before it sums.
+    """
     peaks = compat.peaks([p.grad for _, p in members])
-    flags: torch.Tensor = leaves_fp16(peaks, ranks, 1.0, divides_first=is_mean)
-    return flags
+    leaves = leaves_fp16(peaks, ranks, 1.0, divides_first=is_mean) | needs_exact
+    return torch.cat([leaves, ~peaks.isfinite().all()[None]])

@@ -495,9 +495,8 @@ class NodeReduction:
         sent, ranks = fp16.halved(self._members, self._sparse), self._process_set
         if not sent or self._is_joined_in_horovod:
             return
-        leaves = fp16.outside_range(sent, ranks.size(), is_mean=not self._sums)
-        leaves |= self._reducers.needs_exact
-        leaves = torch.cat([leaves, ~peaks.isfinite().all()[None]])
+        exact = self._reducers.needs_exact
+        leaves = fp16.range_flags(sent, ranks.size(), is_mean=not self._sums, needs_exact=exact)
         flags, name = self._for_reduction(leaves.float()), f"{self._reducers.prefix}.outside_fp16"
         handle = hvd.allreduce_async_(flags, name=name, op=hvd.Sum, process_set=ranks)
         watched(handle, functools.partial(self._facts, sent))
