@@ -68,6 +68,7 @@ class EngineFactory:
     Attributes:
         facts: what is known of the optimizer by now.
         evidence: what limits the choice of ``method="auto"`` in all these engines.
+        sliced: see ``RankContext``; all ranks may set it alike before the first engine is built.
     """
 
     def __init__(
@@ -88,7 +89,7 @@ class EngineFactory:
         self._new_engine = current.add_model(method, options.nan_policy)
         self.facts, self.evidence = OptimizerFacts(), EvidenceRecord()
         self._tuners: weakref.WeakSet[Tuner] = weakref.WeakSet()
-        self._savings = Savings()
+        self._savings, self.sliced = Savings(), False
         if options.is_auto_method:
             current.closers[f"savings {self._number}"] = partial(_tell_savings, self._savings)
 
@@ -148,6 +149,7 @@ class EngineFactory:
                 record=self._record,
                 fp16=self._arguments.compression == "fp16",
                 sharded=cluster if sharded else None,
+                sliced=self.sliced,
                 report_transfer=report_transfer_once,
                 bucket=bucket_bytes(layout.nbytes) if has_buckets else 0,
                 batch=2 * self.batch_bytes,  # A batch's last bucket may exceed it.

@@ -15,6 +15,7 @@ from operator import mul
 from typing import NamedTuple
 
 from gossip_hvd.allreduce.parts import Part, travels_exactly
+from gossip_hvd.allreduce.slices import cut_at_slices, places_of
 from gossip_hvd.buffer.layout import ALIGN, LARGE, Chunk, ChunkGrid, Layout, owner
 from gossip_hvd.compression.codec import Codec
 from gossip_hvd.topology.nodes import Cluster
@@ -99,6 +100,7 @@ class Buckets:
         ranges: by the size of a node, the number of equal ranges that its ranks carry in turn.
         codecs: of the nodes' gradients and of their mean; None for exact values.
         harmed: the tensors that travel exactly although they are large.
+        sliced: whether the ranks of a node carry the slices of large tensors; see ``slices.py``.
 
     Attributes:
         grid: the addresses of all parts.
@@ -124,19 +126,25 @@ class Buckets:
         ranges: Mapping[int, int],
         codecs: tuple[Codec | None, Codec | None],
         harmed: frozenset[int] = frozenset(),
+        *,
+        sliced: bool = False,
     ) -> None:
         self.harmed = harmed
         self.layout, self.cluster, self.rank, self.codecs = layout, cluster, rank, codecs
         (there, back), nodes = codecs, len(cluster.nodes)
         quantizes = there is not None and there.dtype is None
         self.grid = cut_into_parts(layout, nodes, ranges.values(), quantized=quantizes)
+        if sliced:
+            self.grid = cut_at_slices(self.grid, layout, ranges)
         chunks = self.grid.chunks
         self.terms = [Part.of(layout, chunk, there, harmed) for chunk in chunks]
         self.means = (
             self.terms if back is there else [Part.of(layout, c, back, harmed) for c in chunks]
         )
         self._places = {
-            size: [owner(chunk, layout.nbytes, count) % size for chunk in chunks]
+            size: places_of(chunks, layout, size)
+            if sliced
+            else [owner(chunk, layout.nbytes, count) % size for chunk in chunks]
             for size, count in ranges.items()
         }
         self.node = cluster.node_of(rank)

@@ -40,9 +40,9 @@ class AllReducer:
     """
 
     def __init__(
-        self, layout: Layout, cluster: Cluster, rank: int, ranges: Mapping[int, int]
+        self, layout: Layout, cluster: Cluster, rank: int, ranges: Mapping[int, int], sliced: bool
     ) -> None:
-        self._place = layout, cluster, rank, ranges
+        self._place, self._sliced = (layout, cluster, rank, ranges), sliced
         self._buckets: dict[Codecs, Buckets] = {}
         self._key: object = None
         self.stages: Stages | None = None
@@ -52,7 +52,7 @@ class AllReducer:
     def buckets(self, codecs: Codecs, harmed: frozenset[int] = frozenset()) -> Buckets:
         """Return the model's parts under these codecs; the tensors ``harmed`` travel exactly."""
         if codecs not in self._buckets or self._buckets[codecs].harmed != harmed:
-            self._buckets[codecs] = Buckets(*self._place, codecs, harmed)
+            self._buckets[codecs] = Buckets(*self._place, codecs, harmed, sliced=self._sliced)
         return self._buckets[codecs]
 
     def stages_for(

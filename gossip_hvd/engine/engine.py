@@ -25,7 +25,7 @@ from typing import Any, cast
 import numpy as np
 
 from gossip_hvd.buffer.device import Device
-from gossip_hvd.buffer.layout import Layout, Span
+from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.engine.control import EngineControl
 from gossip_hvd.engine.factor_exchange import FactorExchange
@@ -511,11 +511,6 @@ class Engine:
     def node_ranks(self) -> tuple[int, ...]:
         """All ranks of this rank's node, whichever shards they hold."""
         return self.rounds.ctx.nodes[self.rounds.ctx.node]
-
-    @property
-    def shards(self) -> list[list[Span]]:
-        """For each rank of this node, the ranges of addresses that it sends to other nodes."""
-        return [self.ctx.shard_of(rank) for rank in self.ctx.cluster.nodes[self.ctx.node]]
 
     @property
     def siblings(self) -> Sequence[int]:

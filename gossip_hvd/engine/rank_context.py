@@ -75,6 +75,7 @@ class RankContext:
         sharded: for a sharded model, the nodes with all their ranks; ``cluster`` then has the one
             rank of each that holds the same shards as this one.
         striped: whether the ranks of a site carry several ranges each; see ``Layout.ranges``.
+        sliced: whether nodes may reduce-scatter their gradients; see ``allreduce/slices.py``.
         shard_votes: those of all views, if rounds may be dropped; otherwise None.
         report_transfer: shows the user a transfer's name, its bytes so far and all its bytes.
         drift_correction: the rules of that option; none if it is off.
@@ -110,6 +111,7 @@ class RankContext:
     fp16: bool = False
     sharded: Cluster | None = None
     striped: bool = True
+    sliced: bool = False
     shard_votes: ShardVotes | None = None
     report_transfer: Callable[[str, int, int], None] = lambda what, done, total: None
     bucket: int = 0
@@ -131,7 +133,7 @@ class RankContext:
         self.shard = self.shard_of(self.rank)
         self.values = Values(memory, self.layout, self.shard)
         self.buffers, self.late_sends = [Buffers()], LateSends()
-        self.all_reducer = AllReducer(self.layout, self.cluster, self.rank, ranges)
+        self.all_reducer = AllReducer(self.layout, self.cluster, self.rank, ranges, self.sliced)
         self.rms = RunningRms(self.layout, self.shard)
         self.not_finite = NotFiniteGradients()
         self.compact_sizes: dict[Route, int] = {}

@@ -34,7 +34,7 @@ SURFACE = {
     *("lr_correction", "lr_factor"),
     # What it was given.
     *("method", "timing", "backward", "staleness", "membership", "layout", "memory", "record"),
-    *("cluster", "rank", "node_ranks", "siblings", "shards", "device", "wire_dtype"),
+    *("cluster", "rank", "node_ranks", "siblings", "device", "wire_dtype"),
     # How far it is.
     *("state", "plan", "number", "pending", "reductions", "overdue", "in_step", "in_flight"),
     *("alone", "defers", "weights_pending", "edits", "edited", "unsent_bytes"),

@@ -19,6 +19,7 @@ needed, in 8 bits or fewer its eighth, and with "+nccl" one in which the default
     waits        calls that block the host until the GPU has caught up; a poll is none
     down, up     bytes from the GPU to the host, and back
     collective   bytes that the rank gives to the host library's collectives, in so many ``calls``
+    scattered    bytes that it gives to reduce-scatters instead
     in_node      bytes that it sends to the ranks of its node by this library's own transport
     on_host      calls of the all-reduce's C loops
     messages     bytes of one message for each part of the all-reduce; ``terms``, for its own parts
@@ -46,7 +47,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 import gossip_hvd
-from gossip_hvd.allreduce import buckets, host
+from gossip_hvd.allreduce import buckets, host, slices
 from gossip_hvd.anywhere.ddp import torchrun
 from gossip_hvd.anywhere.ddp.torchrun import Ranks
 from gossip_hvd.auto.candidates import ALL_REDUCES
@@ -56,6 +57,7 @@ from gossip_hvd.job import batching
 from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.device import kernel_check
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
+from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.reduction import reduction
 from gossip_hvd.torch.core.step import events
 from gossip_hvd.transport.exchange import Exchange
@@ -68,6 +70,7 @@ from gpu.values import OPTIONS
 LIMITS = [
     (device, "BATCH"),
     (batching, "MAX_BATCH"),
+    (slices, "SMALLEST_SLICE"),
     *((layout, name) for name in ("LARGE", "CLUSTER", "MIN_BUCKET", "MAX_BUCKET")),
     *((reduction, name) for name in ("BUCKET", "MAX_BUCKET", "SMALLEST_BUCKET")),
     *((buckets, name) for name in ("SMALLEST_PART", "LARGE_IF_QUANTIZED", "BUCKET")),
@@ -146,6 +149,11 @@ def between_nodes(function, ranks, received, *args):
     return function(ranks, received, *args)
 
 
+def in_node(function, own, whole, group):
+    count(scattered=whole.nbytes, calls=1)
+    return function(own, whole, group)
+
+
 def patches(siblings, kept):
     def poll(function, self):
         with modes() if counting_now.is_set() else nullcontext():
@@ -186,6 +194,7 @@ def patches(siblings, kept):
     yield mock.patch.object(torchrun, "_divides_each", return_value=False)
     yield counted(progress.ThreadProgress, "_poll", poll)
     yield counted(LazyStream, "__call__", queue)
+    yield counted(compat, "reduce_scatter_flat", in_node)
     yield counted(Exchange, "_post", post)
     yield from (counted(dist, name, collective) for name in ("all_reduce", "broadcast"))
     yield from (counted(Ranks, name, between_nodes) for name in ("all_to_all", "all_gather"))

@@ -21,9 +21,11 @@ from torch.nn.parallel import DistributedDataParallel
 
 from gossip_hvd.allreduce import buckets
 from gossip_hvd.torch import ddp
+from gossip_hvd.torch.core.operations import compat
+from gossip_hvd.torch.core.reduction import host_library
 
 FOLDER, WIDTH = Path(sys.argv[1]), 128
-COLLECTIVES = ("all_to_all_single", "reduce", "all_reduce")
+COLLECTIVES = ("all_to_all_single", "all_reduce")
 calls: Counter[str] = Counter()
 
 
@@ -85,13 +87,25 @@ def counted():
     with ExitStack() as stack:
         for name in COLLECTIVES:
             stack.enter_context(mock.patch.object(dist, name, counting(name, getattr(dist, name))))
+        scatter = counting("scatter", compat.reduce_scatter_flat)
+        stack.enter_context(mock.patch.object(compat, "reduce_scatter_flat", scatter))
+        yield
+
+
+@contextmanager
+def same_cuts_without_scatter():
+    """Quantized bits depend on the parts, which are cut at the slices only with NCCL."""
+    with (
+        mock.patch.object(host_library, "has_nccl_for", return_value=True),
+        mock.patch("gossip_hvd.torch.core.reduction.reducers.scattered_names", return_value=set()),
+    ):
         yield
 
 
 def compared(script, schedule=None) -> Run:
     """Return the script's run with NCCL, which must have the bits of its run without."""
     schedule = schedule or {0: "normalized-4"}
-    with scripted(schedule):
+    with scripted(schedule), same_cuts_without_scatter():
         expected = script()
     with scripted(schedule), pretended_nccl(), a_card(), counted():
         found = script()
@@ -202,12 +216,11 @@ def a_resume_is_exact() -> None:
 def nodes_reduce_scatter() -> None:
     def script() -> Run:
         run = Run().train(range(4))
-        run.model.module.layers[0].requires_grad_(False)  # The shards move.
+        run.model.module.layers[0].requires_grad_(False)  # The layout changes.
         return run.train(range(4, 7))
 
     run = compared(script, {0: "allreduce", 2: "normalized-4"})
-    assert run.steps_with("reduce") == [0, 1, 2, 3, 5, 6], run.calls
-    assert not run.calls[-1]["all_reduce"], run.calls
+    assert run.steps_with("scatter") == [0, 1, 2, 3, 5, 6], run.calls
 
 
 def a_tensor_in_another_order_is_all_reduced() -> None:
@@ -219,7 +232,7 @@ def a_tensor_in_another_order_is_all_reduced() -> None:
         del net.layers[0]
         return Run(net).train(range(3))
 
-    assert compared(script, {0: "allreduce"}).calls[-1]["all_reduce"]
+    assert not compared(script, {0: "allreduce"}).steps_with("scatter")
 
 
 def main() -> None:
@@ -228,6 +241,7 @@ def main() -> None:
     small = {"SMALLEST_PART": 1 << 14, "LARGE_IF_QUANTIZED": 1 << 14, "BUCKET": 1 << 16}
     with (
         mock.patch.multiple(buckets, **small),
+        mock.patch("gossip_hvd.allreduce.slices.SMALLEST_SLICE", 1 << 14),
         mock.patch("gossip_hvd.buffer.layout.MIN_BUCKET", 1 << 16),
         mock.patch("gossip_hvd.job.batching.MAX_BATCH", 1),
     ):

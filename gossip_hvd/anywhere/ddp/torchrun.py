@@ -18,7 +18,6 @@ import threading
 import traceback
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -36,7 +35,6 @@ from gossip_hvd.settings import setting
 from gossip_hvd.topology.sites import Sites
 from gossip_hvd.torch.core.groups.subgroups import in_default_group, inherited_timeout
 from gossip_hvd.torch.core.operations import compat
-from gossip_hvd.torch.core.reduction.shards import Run
 from gossip_hvd.transport import interfaces
 
 dist: Any = torch.distributed  # Its names and signatures differ between versions.
@@ -182,6 +180,9 @@ class Ranks(NamedTuple):
     def size(self) -> int:
         return len(self.ranks)
 
+    def rank(self) -> int:
+        return self.ranks.index(dist.get_rank())
+
     def all_to_all(self, received: torch.Tensor, sent: torch.Tensor, sizes: list[int]) -> Any:
         """See ``allreduce.gpu_collectives.Collectives``."""
         return dist.all_to_all_single(received, sent, sizes, sizes, self.group, async_op=True)
@@ -219,19 +220,6 @@ def set_of_all_ranks(*, for_cpu: bool, is_first: bool) -> Ranks | None:
 
 Handle = tuple[Any, Callable[[], Any]]
 """The work of ``torch.distributed``, and what gives the result after it."""
-
-
-class _Works(NamedTuple):
-    """Several works of ``torch.distributed`` as one."""
-
-    works: list[Any]
-
-    def is_completed(self) -> bool:
-        return all(work.is_completed() for work in self.works)
-
-    def wait(self) -> None:
-        for work in self.works:
-            work.wait()
 
 
 def _divides_each(tensor: torch.Tensor) -> bool:
@@ -300,21 +288,17 @@ class Backend:
         kind = dist.ReduceOp.MAX if op == self.Max else dist.ReduceOp.SUM
         return dist.all_reduce(flat, kind, process_set.group, async_op=True), finish
 
-    def reduce_scatter_async_(
-        self, runs: Sequence[Run], op: str, process_set: Ranks, **_: object
+    def grouped_reducescatter_async(
+        self, tensors: Sequence[torch.Tensor], op: str, process_set: Ranks, **_: object
     ) -> Handle:
-        """Reduce each run of values on its rank alone; the others keep what they have there."""
-        works, targets, results = [], list[torch.Tensor](), list[torch.Tensor]()
-        for place, of_rank in itertools.groupby(runs, key=attrgetter("place")):
-            views, root = [view for _, view in of_rank], process_set.ranks[place]
-            flat = torch.cat(views)
-            if op == self.Average:
-                flat.div_(process_set.size())
-            works.append(dist.reduce(flat, root, group=process_set.group, async_op=True))
-            if root == dist.get_rank():
-                targets += views
-                results += torch.split(flat, [*map(torch.numel, views)])
-        return _Works(works), lambda: compat.copy_all(targets, results)
+        """Reduce flat tensors whose lengths are multiples of the number of ranks."""
+        rows = [tensor.view(process_set.size(), -1) for tensor in tensors]
+        whole = torch.cat(rows, dim=1)
+        if op == self.Average:
+            whole.div_(process_set.size())
+        own, sizes = torch.empty_like(whole[0]), [row.shape[1] for row in rows]
+        work = compat.reduce_scatter_flat(own, whole.view(-1), process_set.group)
+        return work, lambda: torch.split(own, sizes)
 
     def broadcast_async_(
         self, tensor: torch.Tensor, root_rank: int, process_set: Ranks, **_: object

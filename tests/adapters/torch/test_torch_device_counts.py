@@ -25,6 +25,7 @@ CASES = [
     *(f"1:1:{option}" for option in (*OPTIONS, "sparse+skip", "int4+backward")),
     *(f"1:8:{option}" for option in BUDGETED),
     *(f"2:1:{option}" for option in (*BUDGETED, "sparse+bf16", "sparse+skip", "default+skip")),
+    "2:1:five-levels+nccl",
     "3:1:sparse",  # Unequal nodes weigh every gradient.
 ]
 PROGRAM = ROOT / "tests" / "gpu" / "counts.py"
@@ -64,6 +65,9 @@ def check_cases(cases: list[str], output: str, size: int) -> None:
     for rank in rows:
         _, times, option = rank["case"].split(":")
         option, _, variant = option.partition("+")
+        if variant == "nccl":  # Kernels that are only counted leave the ranks apart.
+            check_reduce_scatter(rank)
+            continue
         # The ranks of a node have equal weights, also after a round on a copy.
         node = rank["case"], rank["node"]
         assert checksums.setdefault(node, rank["checksum"]) == rank["checksum"], rank
@@ -89,6 +93,14 @@ def check_all_reduce(rank: Counter, times: int) -> None:
     assert rank["on_host"] == 0, rank
     assert rank["in_node"] <= 1.1 * rank["messages"] * (1 - 1 / rank["node_size"]), rank
     assert rank["collective"] <= rank["model"], rank
+
+
+def check_reduce_scatter(rank: Counter) -> None:
+    """The shrunk embedding, a third of the model, has no even slices, and is all-reduced."""
+    assert 0 < rank["kernels"] <= 250, rank
+    assert rank["scattered"] + rank["collective"] == rank["model"], rank
+    assert rank["scattered"] > 0.65 * rank["model"], rank
+    assert rank["in_node"] <= 0.55 * rank["messages"], rank
 
 
 def check_copies(rank: Counter, option: str, shard: float) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -32,7 +33,9 @@ from gossip_hvd.failures.waits import current_waits, facts_of
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.groups.default_group import init_process_group
+from gossip_hvd.torch.core.reduction import host_library
 from gossip_hvd.torch.core.reduction.host_library import HostWait
+from gossip_hvd.torch.core.reduction.reducers import Reducers
 
 pytestmark = pytest.mark.large_model
 
@@ -165,43 +168,102 @@ def test_the_largest_gradient_in_fp16_does_not_shrink_with_the_ranks(me: Rank) -
             optimizer.step()
 
 
-@pytest.mark.default_method
-@on_ranks([UNEQUAL, Job(3, "node", 2), Job(4, "auto", 3)])
-def test_with_nccl_only_the_first_rank_of_a_node_gets_the_mean_of_its_shard(me: Rank) -> None:
-    """The node's first rank, and another one, join early; a gradient out of range is repeated."""
-    from mpi4py import MPI
+@contextmanager
+def scattering(me, schedule):
+    """Yield the sizes that Horovod reduce-scatters; MPI stands in for NCCL, on small tensors."""
+    sizes, scatter = [], horovod.grouped_reducescatter_async
 
-    if MPI.get_vendor()[0] != "Open MPI":
-        return  # MPI stands in for NCCL here, and others refuse a result in place.
-    steps, operations = [3, 6, 4, 5][: me.size], horovod.mpi_ops
-    name = "_grouped_reducescatter_async"
-    scatter = mock.patch.object(operations, name, wraps=getattr(operations, name))
-    for options in ({"op": hvd.Sum, "sparse": True}, {"gradient_predivide_factor": 4.0}):
-        with scripted({0: "allreduce"}), pretended_nccl(), scatter as spy, warned(me):
+    def noting(tensors, **how):
+        sizes.extend(map(len, tensors))
+        return scatter(tensors, **how)
+
+    with (
+        scripted(schedule),
+        pretended_nccl(),
+        mock.patch("gossip_hvd.allreduce.slices.SMALLEST_SLICE", 1024),
+        mock.patch.object(horovod, "grouped_reducescatter_async", noting),
+        warned(me),
+    ):
+        yield sizes
+
+
+@pytest.mark.default_method
+@on_ranks([UNEQUAL, Job(3, "node", 2), Job(5, "auto", 4)])
+def test_with_nccl_a_node_reduce_scatters_its_large_tensors(me: Rank) -> None:
+    """The node's first rank, and others, join early; not every rank has a gradient of the rows."""
+    steps, table, layers = [3, 6, 4, 5, 6][: me.size], [50 * 64], [64 * 64] * 3
+    has_siblings = len(me.nodes[me.node]) > 1
+    for options, expected in (
+        ({"passes": 2}, table + layers),
+        ({"op": hvd.Sum, "sparse": True}, layers),
+        ({"gradient_predivide_factor": 4.0}, []),
+    ):
+        with scattering(me, {0: "allreduce"}) as sizes:
             run = Run(me, method=None, **options)
-            spy.reset_mock()
+            sizes.clear()
             for step in range(steps[me.rank]):
                 run.optimizer.zero_grad()
-                run.model(step, me.rank).backward()
+                for part in range(run.passes):
+                    run.model(step, me.rank, part).backward()
                 run.optimizer.step()
             hvd.join()
         for step in range(max(steps)):
             run.step_control(step, [rank for rank, count in enumerate(steps) if step < count])
         assert run.error < 1e-6, options
         assert run.is_equal_everywhere
-        assert spy.called == (len(me.nodes[me.node]) > 1)
-    if spy.called:
-        values = sum(row.numel() for call in spy.call_args_list for row in call.args[0])
-        share = len(run.weights) / len(me.nodes[me.node])
-        assert values / max(steps) == pytest.approx(share, rel=0.02)
+        assert sorted(sizes) == sorted(expected * max(steps) * has_siblings), options
 
-    with scripted({0: "accurate-4"}), pretended_nccl(), warned(me):
+    with scattering(me, {0: "accurate-4"}):  # A gradient out of range is repeated exactly.
         run = Run(me, method=None)
         for model, ranks in ((run.model, [me.rank]), (run.control, range(me.size))):
             (1e-36 * sum(model(1, rank) for rank in ranks) / len(ranks)).backward()
         for found, expected in zip(run.model.parameters(), run.control.parameters(), strict=True):
             torch.testing.assert_close(found.grad, expected.grad, rtol=0, atol=1e-42)
         run.optimizer.step()
+
+
+@pytest.mark.default_method
+@on_ranks([UNEQUAL])
+def test_a_reduce_scatter_gives_the_bits_of_the_nodes_all_reduce(me: Rank) -> None:
+    """Candidates change, dtypes are mixed, and a hook edits a gradient after ours has run."""
+
+    def train(**options):
+        torch.manual_seed(0)
+        dtypes = torch.float32, torch.bfloat16, torch.float16, torch.float32, torch.float32
+        tensors = [torch.zeros(16, 16, 3, 3, dtype=dtype) for dtype in dtypes]
+        tensors[-1] = tensors[-1].to(memory_format=torch.channels_last)
+        model = torch.nn.ParameterList([*tensors, torch.zeros(33, 65), torch.zeros(7)])
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
+        model[3].register_post_accumulate_grad_hook(lambda p: p.grad.mul_(2) is None or None)
+        sizes.clear()
+        torch.manual_seed(me.rank)
+        for _ in range(7):
+            optimizer.zero_grad()
+            sum((p * torch.randint(-8, 8, p.shape) / 4).sum() for p in model).backward()
+            optimizer.step()
+        return torch.cat([p.detach().float().flatten() for p in model])
+
+    schedule = {0: "allreduce", 2: "normalized-4", 4: "host", 5: "accurate-4"}
+    for options in ({}, {"groups": 2}):
+        with scattering(me, schedule) as sizes:
+            found = train(**options)
+            assert sizes == [16 * 16 * 9] * 4 * 6 * (me.node == 0)
+            with mock.patch.object(Reducers, "scattered", return_value=set()):
+                assert torch.equal(found, train(**options))
+            assert not sizes
+        assert len(set(me.gather(found.numpy().tobytes()))) == 1
+
+
+@pytest.mark.default_method
+@on_ranks([UNEQUAL])
+def test_no_node_reduce_scatters_if_one_rank_has_no_gpu(me: Rank) -> None:
+    with (
+        scattering(me, {0: "allreduce"}) as sizes,
+        mock.patch.object(host_library, "has_nccl_for", return_value=me.node == 0),
+    ):
+        assert Run(me, method=None).train(2).error < 1e-6
+    assert not sizes
 
 
 @on_ranks([Job(2)])

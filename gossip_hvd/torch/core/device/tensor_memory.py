@@ -9,6 +9,7 @@ models on a GPU need no such copy: see ``device_memory``.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cached_property
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -236,6 +237,14 @@ class TorchMemory(FieldMemory):
     def fits(self, i: int, tensor: torch.Tensor) -> bool:
         """Whether a tensor lies in memory as field ``i`` does, so that ``flat`` has its order."""
         return not self.misfits([i], [tensor])
+
+    @cached_property
+    def row_major(self) -> list[bool]:
+        """For each field, whether its addresses have the order of a contiguous tensor."""
+        return [
+            form.has_order_of(torch.empty(form.shape, dtype=form.dtype, device="meta"))
+            for form in self._forms
+        ]
 
     def misfits(self, fields: Iterable[int], tensors: Iterable[torch.Tensor]) -> set[int]:
         """Return the fields whose tensor cannot be used as it is; see ``fits``."""

@@ -68,6 +68,12 @@ def all_gather_flat(whole: torch.Tensor, own: torch.Tensor, group: Any) -> Any:
     return getattr(torch.distributed, name)(whole, own, group, async_op=True)
 
 
+def reduce_scatter_flat(own: torch.Tensor, whole: torch.Tensor, group: Any) -> Any:
+    """Begin a reduce-scatter of ``torch.distributed`` that sums one tensor, and return its work."""
+    name = "reduce_scatter_single" if VERSION >= (2, 13) else "reduce_scatter_tensor"
+    return getattr(torch.distributed, name)(own, whole, group=group, async_op=True)
+
+
 def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
     """Copy each source into its target; from PyTorch 2.1 on a GPU needs few kernels for all."""
     if VERSION >= (2, 1) and targets:

@@ -64,6 +64,7 @@ class Launched:
         members: whose gradients it reduces.
         prepared: of each, what is reduced in place and how it was compressed; may be empty.
         flat: their gradients as one tensor, if that alone is prepared and reduced.
+        scatters: whether it is a reduce-scatter, whose results are this rank's slices.
         collected: whether its results are in ``grad``.
         streams: of its GPU, if the side stream has these results, and not the program's; or None.
         error: what it has raised during backward.
@@ -73,6 +74,7 @@ class Launched:
     members: list[Named]
     prepared: list[tuple[torch.Tensor, Any]]
     flat: FlatGradients | None = None
+    scatters: bool = False
     collected: bool = False
     streams: Streams | None = None
     error: Exception | None = None
@@ -101,6 +103,11 @@ class Launched:
             finally:
                 self._lock.release()
         return self._result is not _NOT_YET
+
+    def take_result(self) -> Any:
+        """Return what ``wait`` has returned, and keep it no longer."""
+        result, self._result = self._result, None
+        return result
 
     def drop_result(self) -> None:
         """Keep ``wait`` from writing the result, which must not reach a later pass's gradients."""

@@ -18,6 +18,7 @@ from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.operations.backend import horovod, watched
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor
 from gossip_hvd.torch.core.operations.pieces import size_of
+from gossip_hvd.torch.core.reduction.scatter import agree_on_slices, begin_scatter
 
 
 def connect_host(
@@ -43,6 +44,7 @@ def connect_host(
         is_offered = hasattr(ranks.process_set, "all_to_all") and devices_of(parameters).gpus
         if is_offered and max(current.cluster.node_sizes) == 1:
             model.host.collectives = ranks.process_set
+    agree_on_slices(model, has_nccl=has_nccl_for(parameters))
     everyone = horovod.global_process_set if model.delegated else model.host.all_ranks
     node = None if model.delegated else current.process_sets["torch"]
     for process_set, tensors in (
@@ -55,6 +57,8 @@ def connect_host(
                 start_nccl(tensors, process_set, f"{model.key}.start", facts)
                 if process_set is model.host.collectives:
                     _start_all_to_all(parameters, process_set, facts)
+                if process_set is node and model.factory.sliced:
+                    _start_scatter(parameters, process_set, f"{model.key}.start", facts)
 
 
 def start_nccl(tensors: Sequence[torch.Tensor], process_set: Any, name: str, facts: Facts) -> None:
@@ -90,6 +94,15 @@ def _start_all_to_all(tensors: Sequence[torch.Tensor], process_set: Any, facts: 
         watched((work, lambda: None), lambda: facts)
 
 
+def _start_scatter(tensors: Sequence[torch.Tensor], ranks: Any, name: str, facts: Facts) -> None:
+    """Let NCCL allocate what the reduce-scatter of a large tensor needs."""
+    each = probe_sizes(sum(map(size_of, tensors)))[-1] // ranks.size() + 1
+    zeros = torch.zeros(ranks.size() * each, dtype=torch.float32, device=tensors[0].device)
+    with waiting(facts):
+        handle = begin_scatter([zeros], name, horovod.Sum, ranks)
+    watched(handle, lambda: facts)
+
+
 def is_widened(tensor: torch.Tensor) -> bool:
     """Return whether it is in bfloat16, and the host library can only sum it as float32."""
     if tensor.dtype != torch.bfloat16:
@@ -108,6 +121,12 @@ def devices_of(parameters: Sequence[torch.Tensor]) -> Devices:
     devices = [parameter.device for parameter in parameters]
     names = filter(None, map(cuda.name_of, dict.fromkeys(devices))) if horovod.nccl_built() else ()
     return Devices.of([(device.type, device.index) for device in devices], [*names])
+
+
+def has_nccl_for(parameters: Sequence[torch.Tensor]) -> bool:
+    """Return whether NCCL reduces the gradients of all these parameters."""
+    devices = devices_of(parameters)
+    return len(devices.gpus) == len(devices.kinds)
 
 
 class HostWait:

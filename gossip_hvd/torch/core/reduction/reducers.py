@@ -11,8 +11,8 @@ import torch
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.auto.candidates import LOSSY
-from gossip_hvd.buffer.layout import Layout, bucket_bytes
-from gossip_hvd.engine.flights.backward import is_worth_predicting, why_it_blocks
+from gossip_hvd.buffer.layout import bucket_bytes
+from gossip_hvd.engine.flights.backward import is_worth_predicting
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Calls, Facts
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
@@ -20,7 +20,7 @@ from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.torch.core.operations.backend import horovod, watched
 from gossip_hvd.torch.core.operations.precision import host_float64
 from gossip_hvd.torch.core.reduction.replaced_gradients import average_over_all_ranks
-from gossip_hvd.torch.core.reduction.shards import Shards, shards_by_name
+from gossip_hvd.torch.core.reduction.scatter import scattered_names
 
 
 @dataclass(frozen=True)
@@ -71,6 +71,7 @@ class Reducers:
         world_size: the number of all ranks at the start.
         weight: of this rank's samples.
         sharded: whether PyTorch reduces some of the gradients.
+        sliced: whether nodes may reduce-scatter.
         shard_set: Horovod's set of this site's ranks with the same shards; None if there is one.
         overlaps: whether rounds may start during backward, as soon as gradients are averaged.
         cuts: the names of parameters that must begin a bundle of gradients. Only
@@ -85,7 +86,6 @@ class Reducers:
         self._ranks: Sequence[int] = session.node_ranks
         self.process_set = session.process_sets["torch"]
         self._model = model
-        self._shards: tuple[Layout, dict[str, Shards]] | None = None
         self.all_ranks = model.host.all_ranks
         self.world_size, self.by_horovod = session.world.size, session.has_horovod
         summed = op == horovod.Sum
@@ -93,6 +93,7 @@ class Reducers:
         self._fixed = None if model.scale_changes(summed=summed) else self._of_node()
         self.weight = sample_weight_of(session)
         self.sharded, self.shard_set = model.sharded, session.shard_set
+        self.sliced = model.factory.sliced
         if model.delegated:
             self._ranks = range(session.world.size)
             self.process_set = horovod.global_process_set
@@ -108,15 +109,9 @@ class Reducers:
         """Begin a reduction or one of its passes; return its method if it spans all ranks."""
         return self._model.host.begin(self._model.method)
 
-    def shards(self) -> dict[str, Shards]:
-        """Return ``shards_by_name``; none unless an all-reduce surely follows the node's mean."""
-        model, method = self._model, self._model.method
-        is_plain = self._session.may_use_host and not (self.sharded or model.may_gossip)
-        if not (is_plain and self.all_reduces_between_nodes) or why_it_blocks(method):
-            return {}
-        if self._shards is None or self._shards[0] is not model.engine.layout:
-            self._shards = model.engine.layout, shards_by_name(model.engine)
-        return self._shards[1]
+    def scattered(self) -> set[str]:
+        """Return the gradients that the node may reduce-scatter before the next round."""
+        return scattered_names(self._model)
 
     @property
     def all_reduces_between_nodes(self) -> bool:

@@ -51,11 +51,11 @@ from gossip_hvd.torch.core.reduction.gradients import (
     bundles_of,
     gradients_of,
 )
-from gossip_hvd.torch.core.reduction.host_library import HostWait, devices_of
+from gossip_hvd.torch.core.reduction.host_library import HostWait, devices_of, has_nccl_for
 from gossip_hvd.torch.core.reduction.other_groups import OtherGroups
 from gossip_hvd.torch.core.reduction.packing import Packing, as_real, flat_dtype
 from gossip_hvd.torch.core.reduction.reducers import Reducers, ReductionOptions
-from gossip_hvd.torch.core.reduction.shards import Shards, begin_scatter, can_scatter, runs_in
+from gossip_hvd.torch.core.reduction.scatter import begin_scatter, put_slices
 
 PAUSED = sys.maxsize
 """As a number of backward passes to wait for: the reduction is paused."""
@@ -130,7 +130,7 @@ class NodeReduction:
         self.options, self._reducers = options, reducers
         self._process_set = reducers.process_set  # of the present reduction
         self._host: HostAllReduce | None = None  # by which that spans all ranks
-        self._shards: dict[str, Shards] = {}  # if it is a reduce-scatter
+        self._scattered: set[str] = set()  # the gradients that it reduce-scatters
         self._host_wait, self._following = HostWait(), False
         self._arguments, self._sums = options.arithmetic, options.op == hvd.Sum
         self._has_own_compressor = (
@@ -148,8 +148,8 @@ class NodeReduction:
         self._is_kept = weakly(listener.keeps_frozen)
         self._use(bundles_of(named, options.groups, self._bundle_bytes(named), reducers.cuts))
         self._unhooked = [p for _, p in named]
-        is_plain = self._process_set is not None and not self._has_own_compressor
-        self._may_scatter = is_plain and can_scatter(self._unhooked, options.op)
+        is_plain = options.op in (hvd.Average, hvd.Sum) and options.gradient_predivide_factor == 1
+        self._may_scatter = is_plain and not self._has_own_compressor
         self.hooked: dict[int, Any] = {}
         self.weighing: dict[int, Any] = {}
         self._done_passes, self._in_hook = 0, threading.Lock()
@@ -175,9 +175,10 @@ class NodeReduction:
         self._parameters = [p for _, p in self._members]
 
     def _bundle_bytes(self, named: Sequence[Named]) -> int:
-        """Return about how many bytes of gradients one operation reduces."""
+        """Return about how many bytes of gradients a bundle has."""
         by_torch = self._process_set is not None and self.options.as_ddp
-        largest = BUCKET if by_torch else MAX_BUCKET
+        operations = 2 if self._reducers.sliced else 1  # for its large tensors, and for the rest
+        largest = operations * BUCKET if by_torch else MAX_BUCKET
         total = sum(p.numel() * p.element_size() for _, p in named)
         if self._host and by_torch:
             return max(bucket_bytes(total, BUCKET), SMALLEST_BUCKET)
@@ -193,9 +194,9 @@ class NodeReduction:
         if (host is None) != (before is None):
             self._bundle_again()
             self.forget_kinds()
-        listener, self._shards = self._listener(), {}
+        listener, self._scattered = self._listener(), set()
         if not host and self._may_scatter and listener is not None and listener.keeps_layout:
-            self._shards = self._reducers.shards()
+            self._scattered = self._reducers.scattered()
 
     def _bundle_again(self) -> None:
         """Cut bundles for the present ranks; nodes of other sizes have had other ones."""
@@ -222,7 +223,7 @@ class NodeReduction:
         """Reduce the gradients of these parameters too, from now on."""
         self._use(self._bundles + [Bundle([one], sharded=is_dtensor(one[1])) for one in named])
         self._unhooked += [p for _, p in named]
-        self._may_scatter &= can_scatter(self._parameters, self.options.op)
+        self._may_scatter &= has_nccl_for(self._parameters)
         self.hook_new()
 
     def hook_new(self) -> None:
@@ -430,7 +431,7 @@ class NodeReduction:
 
         On a GPU the hooks run ahead of the device, and the result belongs to the program's stream.
         """
-        return not (launched.error or self._has_own_compressor) and all(
+        return not (launched.error or launched.scatters or self._has_own_compressor) and all(
             tensor is parameter.grad and tensor.is_cpu and id(parameter) not in self._sparse
             for (_, parameter), (tensor, _) in zip(
                 launched.members, launched.prepared, strict=False
@@ -539,7 +540,7 @@ class NodeReduction:
         dropped = [p for p in members if p.grad is None]
         # Other nodes may have replaced none.
         before = self._host, self._process_set
-        self._host, self._process_set, self._shards = None, self._reducers.process_set, {}
+        self._host, self._process_set, self._scattered = None, self._reducers.process_set, set()
         try:
             self._launch_rest(but=set())
             for launched in self._taken():
@@ -623,12 +624,7 @@ class NodeReduction:
         if bundle.sharded and members:
             gradients = [_without_partial_sums(members[0][1])]
         self._final.accept(members)
-        parts = [(members, gradients)] if members else []
-        if self._sparse and (rows := [n for n, p in members if cast(Any, p.grad).is_sparse]):
-            if bundle.asked and len(bundle.members) > 1:
-                raise _sparse_in_a_group(rows[0])
-            parts = [([member], [one]) for member, one in zip(members, gradients, strict=True)]
-        for some, tensors in parts:
+        for some, tensors in self._operations(bundle, members, gradients):
             launched = Launched(None, some, [])
             if (ranks := self._set_of(some[0][1])) is not None:
                 if (dtype := self._flat_dtype(bundle, tensors)) is None:
@@ -639,6 +635,7 @@ class NodeReduction:
                     bundle.flat.copy_from(tensors)
                     launched.flat, tensors = bundle.flat, [bundle.flat.values]
                 launched.prepared = [*map(self._prepare, some, tensors)]
+                launched.scatters = some[0][0] in self._scattered and not tensors[0].is_sparse
                 launched.handle = self._begin(some, launched.prepared, ranks)
             elif self._has_own_compressor and not (tensors[0].is_sparse or self._following):
                 launched.prepared = [*map(self._prepare, some, tensors)]  # the mean of one rank
@@ -646,6 +643,19 @@ class NodeReduction:
             self._under_way.append(launched)
             if self._avoids_fusion:
                 self._wait(launched)
+
+    def _operations(
+        self, bundle: Bundle, members: list[Named], gradients: list[torch.Tensor]
+    ) -> list[tuple[list[Named], list[torch.Tensor]]]:
+        """Divide a bundle's gradients into those that one operation can reduce together."""
+        if self._sparse and (rows := [n for n, p in members if cast(Any, p.grad).is_sparse]):
+            if bundle.asked and len(bundle.members) > 1:
+                raise _sparse_in_a_group(rows[0])
+            return [([member], [one]) for member, one in zip(members, gradients, strict=True)]
+        if self._scattered and not all(large := [name in self._scattered for name, _ in members]):
+            kinds = filter(any, (large, [not one for one in large]))
+            return [([*compress(members, kind)], [*compress(gradients, kind)]) for kind in kinds]
+        return [(members, gradients)] if members else []
 
     def _flat_dtype(self, bundle: Bundle, gradients: Sequence[torch.Tensor]) -> torch.dtype | None:
         """Return the dtype in which these gradients travel as one tensor; None if they do not."""
@@ -664,13 +674,11 @@ class NodeReduction:
             return self._row_gathers[name].begin(tensor, name, ranks, may_meet_join=may_meet_join)
         # With version counters of their own, so that only the program's writes count as changes.
         tensors = [tensor.data for tensor, _ in prepared]
+        if members[0][0] in self._scattered:
+            return begin_scatter(tensors, name, self.options.op, ranks)
         how = {**self._arguments, "process_set": ranks}
         if self._host and self._host.fp16 and not self._sums and self._reducers.by_horovod:
             how |= fp16.dividing_first(ranks.size())
-        if self._shards and (runs := runs_in(self._shards, members, tensors)):
-            facts = functools.partial(self._facts, members)
-            if (handle := begin_scatter(runs, name, facts, **how)) is not None:
-                return handle
         if len(tensors) == 1:
             return hvd.allreduce_async_(tensors[0], name=name, **how)
         return hvd.grouped_allreduce_async_(tensors, name=name, **how)
@@ -725,6 +733,9 @@ class NodeReduction:
         launched.collected = True
         result = self._wait(launched)
         self._require_unchanged(launched)
+        if launched.scatters:
+            tensors = [tensor for tensor, _ in launched.prepared]
+            put_slices(tensors, launched.take_result(), self._process_set, launched.streams)
         if launched.flat is None:
             self._take_results(launched, result)
         else:
