@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,6 +13,7 @@ from unittest import mock
 import horovod.torch as horovod
 import pytest
 import torch
+from gpu.stand_in import a_card
 from horovod.common.exceptions import HorovodInternalError
 from pretended_nccl import pretended_nccl
 from rank import Rank
@@ -33,9 +34,10 @@ from gossip_hvd.failures.waits import current_waits, facts_of
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.groups.default_group import init_process_group
-from gossip_hvd.torch.core.reduction import host_library
+from gossip_hvd.torch.core.reduction import host_library, reduction
 from gossip_hvd.torch.core.reduction.host_library import HostWait
 from gossip_hvd.torch.core.reduction.reducers import Reducers
+from gossip_hvd.torch.core.reduction.scatter import put_slices
 
 pytestmark = pytest.mark.large_model
 
@@ -227,6 +229,9 @@ def test_with_nccl_a_node_reduce_scatters_its_large_tensors(me: Rank) -> None:
 def test_a_reduce_scatter_gives_the_bits_of_the_nodes_all_reduce(me: Rank) -> None:
     """Candidates change, dtypes are mixed, and a hook edits a gradient after ours has run."""
 
+    def double(parameter):
+        parameter.grad *= 2
+
     def train(**options):
         torch.manual_seed(0)
         dtypes = torch.float32, torch.bfloat16, torch.float16, torch.float32, torch.float32
@@ -235,7 +240,7 @@ def test_a_reduce_scatter_gives_the_bits_of_the_nodes_all_reduce(me: Rank) -> No
         model = torch.nn.ParameterList([*tensors, torch.zeros(33, 65), torch.zeros(7)])
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
         hvd.DistributedOptimizer(optimizer, model.named_parameters(), **options)
-        model[3].register_post_accumulate_grad_hook(lambda p: p.grad.mul_(2) is None or None)
+        model[3].register_post_accumulate_grad_hook(double)
         sizes.clear()
         torch.manual_seed(me.rank)
         for _ in range(7):
@@ -245,9 +250,13 @@ def test_a_reduce_scatter_gives_the_bits_of_the_nodes_all_reduce(me: Rank) -> No
         return torch.cat([p.detach().float().flatten() for p in model])
 
     schedule = {0: "allreduce", 2: "normalized-4", 4: "host", 5: "accurate-4"}
-    for options in ({}, {"groups": 2}):
+    stand_in = nullcontext() if torch.cuda.is_available() else a_card()
+    for options, card in (({}, stand_in), ({"groups": 2}, nullcontext())):
         with scattering(me, schedule) as sizes:
-            found = train(**options)
+            with card, mock.patch.object(reduction, "put_slices", wraps=put_slices) as put:
+                found = train(**options)
+            is_aside = any(call.args[-1] for call in put.call_args_list)
+            assert is_aside == (me.node == 0 and not isinstance(card, nullcontext))
             assert sizes == [16 * 16 * 9] * 4 * 6 * (me.node == 0)
             with mock.patch.object(Reducers, "scattered", return_value=set()):
                 assert torch.equal(found, train(**options))
