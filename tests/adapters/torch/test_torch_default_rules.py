@@ -391,6 +391,22 @@ def test_the_baseline_resumes_a_checkpoint_of_the_default_with_a_frozen_layer(me
 
 
 @on_ranks([Job(2, "world")])
+def test_the_baseline_resumes_with_a_layer_that_is_now_frozen_before_wrapping(me: Rank) -> None:
+    def with_a_frozen_layer(parameters, lr=0.01):
+        parameters = [*parameters]
+        parameters[0].requires_grad_(False)
+        return torch.optim.SGD(parameters, lr)
+
+    with mock.patch.dict(os.environ, GOSSIP_HVD_METHOD="baseline"):
+        old, new = Script(me).train(1), Script(me, with_a_frozen_layer)
+    old.model[0].weight.requires_grad_(False)
+    hvd.save_checkpoint(path := me.new_path(), model=old.train(1).model, optimizer=old.optimizer)
+    assert hvd.restore(path, model=new.model, optimizer=new.optimizer).rounds == {"": 2}
+    new.random.set_state(old.random.get_state())
+    assert torch.equal(new.train(1).weights, old.train(1).weights)
+
+
+@on_ranks([Job(2, "world")])
 def test_the_default_runs_a_class_that_it_cannot_follow_and_unequal_passes(me: Rank) -> None:
     passes = 1 + me.rank
     for how in ({"kind": Holding}, {}):

@@ -21,6 +21,8 @@ from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.advice import either, name_of
 from gossip_hvd.auto.guards.habits import WeightEdits
 from gossip_hvd.buffer.blocks import Segments
+from gossip_hvd.engine.engine import Engine
+from gossip_hvd.engine.saving.checking import fingerprint
 from gossip_hvd.errors import CheckpointError
 from gossip_hvd.job.agreement import require_agreement
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
@@ -281,12 +283,27 @@ class TorchGossip(Gossip):
         try:
             super().load_state_dict(plain)
         except CheckpointError:  # on all ranks
-            if not self._training.parameters.rebuild_for(plain):
-                raise
+            parameters = self._training.parameters
+            if not parameters.rebuild_for(plain):
+                if not parameters.keeps_frozen:
+                    raise
+                plain = _in_layout_of(self._model.engine, plain)
             super().load_state_dict(plain)
         if isinstance(early := self._training.parameters.early, Predictions):
             own = state["rank"] == self._model.engine.rank
             early.restore(state.get("prediction") if own else None)
+
+
+def _in_layout_of(engine: Engine, plain: Any) -> Any:
+    """Return a saved state as if it had this engine's layout, for the baseline.
+
+    There the layout depends on whether a layer was frozen before or after wrapping, and Horovod's
+    all-reduce keeps nothing for a parameter.
+    """
+    if not (isinstance(plain, Mapping) and isinstance(plain.get("state"), Mapping)):
+        return plain  # It is refused as damaged.
+    state = {**plain["state"], "segments": engine.state.segments}
+    return {**plain, "layout": fingerprint(engine.layout), "state": state}
 
 
 def _arrays_as(convert: Callable[[Any], Any], value: Any) -> Any:
