@@ -294,6 +294,29 @@ def test_optimizers_that_the_script_does_not_name_resume_too(me: Rank) -> None:
 
 
 @on_ranks(PAIR)
+def test_a_restore_that_names_only_a_model_loads_no_optimizer(me: Rank) -> None:
+    def made(rate: float) -> tuple[Any, Any]:
+        model = torch.nn.Linear(2, 2)
+        optimizer = torch.optim.Adam(model.parameters(), rate)
+        return model, hvd.DistributedOptimizer(optimizer, model.named_parameters())
+
+    teacher = torch.nn.Linear(2, 2)
+    with directory(me) as path:
+        model, optimizer = made(0.1)
+        hvd.save_checkpoint(path, model=teacher)
+        model, optimizer = made(0.001)
+        before = model.weight.tolist()
+        hvd.restore(path, model=teacher)
+        assert model.weight.tolist() == before
+
+        hvd.save_checkpoint(path, model=model)
+        model, optimizer = made(1e-5)
+        for options, rate in (({}, 1e-5), ({"whole": True}, 0.001)):
+            hvd.restore(path, model=model, **options)
+            assert (model.weight.tolist(), optimizer.param_groups[0]["lr"]) == (before, rate)
+
+
+@on_ranks(PAIR)
 def test_tensors_without_plain_values_are_refused_with_their_path(me: Rank) -> None:
     class Local(torch.Tensor):
         pass

@@ -201,7 +201,7 @@ def restore(
     model: Model | Mapping[str, Model] | None = None,
     optimizer: Optimizer | Mapping[str, Optimizer] | None = None,
     merge: bool = False,
-    whole: bool = True,
+    whole: bool | None = None,
 ) -> Restored | None:
     """Load the newest checkpoint that is complete on every node; all ranks must call this.
 
@@ -213,7 +213,8 @@ def restore(
     own, or keeps its present values if the number of ranks has changed.
 
     Distributed optimizers that neither this call nor ``save_checkpoint`` has named are restored
-    too, with what they train, if they have made no step yet. So create all of them first.
+    too, with what they train, if they have made no step yet. So create all of them first. A call
+    that names only models loads only those, as for fine-tuning or for a teacher.
 
     On a machine that returns to a running job, this call waits for the next ``save_checkpoint`` of
     the others, loads what they save there, and joins them. If their loop uses ``gossip.steps`` or
@@ -225,7 +226,8 @@ def restore(
         optimizer: an optimizer, or a dictionary of optimizers by name, as for ``save_checkpoint``.
         merge: whether to start from the mean even if the nodes are the same, to continue with
             another method or other options.
-        whole: False to load only the ``model`` and ``optimizer`` that you name, as for fine-tuning.
+        whole: False to load only the ``model`` and ``optimizer`` that you name; True to load the
+            other optimizers even if you name only models.
 
     Returns:
         What was found, or None if no save into the directory has ever ended.
@@ -242,7 +244,10 @@ def restore(
         >>> found.extra["epoch"] + 1 if found else 0
         0
     """
-    return restore_into(directory, lambda _: (by_name(model), by_name(optimizer)), merge, whole)
+    named = by_name(model), by_name(optimizer)
+    if whole is None:  # A machine that returns gets all that the others save.
+        whole = bool(named[1]) or not named[0] or session.current().roster.is_joining
+    return restore_into(directory, lambda _: named, merge, whole)
 
 
 def restore_into(
@@ -258,7 +263,7 @@ def restore_into(
         named: returns what is to be loaded, given the names of the checkpoint's distributed
             optimizers; given None, all that may be loaded.
         merge: as for ``restore``.
-        whole: as for ``restore``.
+        whole: whether to load optimizers that are not named.
     """
     given = named(None)
     _prepare_for_loss(located(directory), given)
