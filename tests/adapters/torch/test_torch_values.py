@@ -288,9 +288,42 @@ def test_optimizers_that_the_script_does_not_name_resume_too(me: Rank) -> None:
             found = hvd.restore(path, model=models[0], optimizer=optimizers[0], **options)
             assert [*found.rounds.values()] == [2] * count
             assert (train(models, optimizers) == whole) == (not options)
+        # As a job does that starts from another one's checkpoint, and then resumes its own.
+        models, optimizers = made(1)
+        hvd.restore(path, model=models[0], optimizer=optimizers[0])
+        train(models, optimizers)
+        hvd.save_checkpoint(later := me.new_path(), model=models[0], optimizer=optimizers[0])
+        models, optimizers = made(1)
+        for folder in (path, later):
+            hvd.restore(folder, model=models[0], optimizer=optimizers[0])
+        assert values(models) == whole
         del optimizers[1:]
         with warned(me, "also holds 2 distributed optimizers"):
             hvd.restore(path, model=models[0], optimizer=optimizers[0])
+
+
+@on_ranks([Job(2, node_size=None)])
+def test_on_one_node_a_restore_leaves_another_training_alone(me: Rank) -> None:
+    """Such a job makes no rounds."""
+
+    def made() -> dict[str, Any]:
+        model = torch.nn.Linear(2, 2)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        return {"model": model, "optimizer": hvd.DistributedOptimizer(optimizer)}
+
+    first, second, paths = made(), made(), (me.new_path(), me.new_path())
+    hvd.save_checkpoint(paths[0], **first)
+    second["model"](torch.ones(2)).sum().backward()
+    second["optimizer"].step()
+    trained = second["model"].weight.tolist()
+    hvd.save_checkpoint(paths[1], **second)
+    hvd.restore(paths[0], **first)
+    assert second["model"].weight.tolist() == trained
+
+    first, second = made(), made()
+    hvd.restore(paths[1], **second)
+    hvd.restore(paths[0], **first)
+    assert second["model"].weight.tolist() == trained
 
 
 @on_ranks(PAIR)

@@ -269,11 +269,7 @@ def restore_into(
     _prepare_for_loss(located(directory), given)
     every = other_optimizers(given[0].values(), given[1].values(), RESTORE) if whole else {}
     # One that has stepped may be another training, which must not go back with this one.
-    others = {
-        name: one
-        for name, one in every.items()
-        if not _gossips({name: one.optimizer})[name].round or (given[1] and one.trains_named)
-    }
+    others = {n: one for n, one in every.items() if one.is_fresh or (given[1] and one.trains_named)}
 
     def targets(saved: Collection[str]) -> Targets:
         return _with_others(named(saved), {n: one for n, one in others.items() if n in saved})
@@ -305,6 +301,7 @@ def restore_into(
         else:
             gossip.load_state_dict(state["gossip"].get(name, {}))
         rounds[name] = gossip.round
+        gossip._training.is_fresh &= name in others
     if not merged:
         party.together(RESTORE, lambda: _set_generators(state["random"]))
     _log_restored(party, found, merged)

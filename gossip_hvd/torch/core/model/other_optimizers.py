@@ -16,7 +16,7 @@ import torch
 
 from gossip_hvd.adapter.registry import everywhere, running
 from gossip_hvd.job import session
-from gossip_hvd.job.agreement import digest
+from gossip_hvd.job.agreement import digest, gather_values
 from gossip_hvd.torch.core.hooks import modules
 from gossip_hvd.torch.core.step.events import trainings
 
@@ -31,11 +31,13 @@ class Other(NamedTuple):
         optimizer: the distributed one.
         model: what it trains; None if the script's models hold all of that.
         trains_named: whether the script's models hold any of its parameters.
+        is_fresh: whether ``Training.is_fresh`` holds on all ranks.
     """
 
     optimizer: torch.optim.Optimizer
     model: torch.nn.Module | None
     trains_named: bool
+    is_fresh: bool
 
 
 def other_optimizers(
@@ -67,8 +69,11 @@ def other_optimizers(
         if id(getattr(optimizer, "gossip", optimizer)) not in named:
             model = None if held.issuperset(trained) else _module_of(trained)
             name = f"{PREFIX}{kind} {counts[kind]}{'' if model is None else ' with its model'}"
-            found[name] = Other(optimizer, model, not held.isdisjoint(trained))
-    return found
+            found[name] = Other(optimizer, model, not held.isdisjoint(trained), training.is_fresh)
+    used = [name for name, one in found.items() if not one.is_fresh]
+    if common and not is_alone:  # A rank in ``join`` may have made none of the steps.
+        used = [name for its in gather_values(current.world, used, what) for name in its]
+    return {name: one._replace(is_fresh=name not in used) for name, one in found.items()}
 
 
 def _module_of(parameters: Collection[torch.Tensor]) -> torch.nn.Module:

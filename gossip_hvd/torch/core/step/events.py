@@ -62,6 +62,9 @@ class Training:
         checks: compare the steps with those of other ranks.
     """
 
+    is_fresh = True
+    """Whether the optimizer has neither stepped, nor been named in a ``restore`` that loaded it."""
+
     def __init__(
         self,
         make_model: Callable[[Callbacks], Model],
@@ -259,6 +262,7 @@ class Training:
 
     def after_step(self) -> None:
         """The optimizer has stepped."""
+        self.is_fresh = False
         self.dropped.stepped()
         if self._is_only_counted and not self.model.engine.in_step:
             self.reduction.used()
