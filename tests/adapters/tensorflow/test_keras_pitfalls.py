@@ -214,6 +214,18 @@ def test_checkpoints_name_what_they_cannot_continue(me: Rank) -> None:
         trained(me, sgd(), small(), callbacks=[saving])  # the next part of a cross-validation
 
 
+@on_ranks(TWO_NODES)
+def test_an_older_checkpoint_without_the_optimizers_in_a_list_still_opens(me: Rank) -> None:
+    folder = me.new_path()
+    saved, model = compiled(sgd(), small()), compiled(sgd(), small())
+    saved.fit(*data(me.rank), verbose=0, callbacks=[hvd.callbacks.GossipCheckpoint(folder)])
+    model.more = [keras.optimizers.SGD()]
+    saving = hvd.callbacks.GossipCheckpoint(folder)
+    saving.set_model(model)
+    saving.restore()
+    assert model.optimizer.iterations.numpy() == saved.optimizer.iterations.numpy() > 0
+
+
 class Two(keras.Model):
     """Trains each of two layers with an optimizer of its own, as a GAN does."""
 

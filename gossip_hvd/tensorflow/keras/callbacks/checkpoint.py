@@ -330,15 +330,16 @@ class GossipCheckpoint(Callback):
             CheckpointError: if they do not fit.
         """
         values: Sequence[Array] = state["variables"]
-        if self._has_several:
-            self._build_optimizers(state.get("optimizers", {}), found)
+        has_several = "optimizers" in state  # Older checkpoints have only ``model.optimizer``.
+        if has_several:
+            self._build_optimizers(state["optimizers"], found)
         elif not built(self.model):
             raise CheckpointError(
                 f"{found.path}: the model has no variables yet to restore: call "
                 "model.build(shape) before fit."
             )
-        variables = self._variables()
-        outer = [] if self._has_several else version_of(self.model).state(self.model.optimizer)
+        variables = self._variables(of_all=has_several)
+        outer = [] if has_several else version_of(self.model).state(self.model.optimizer)
         if outer and len(values) == len(
             {*map(id, [*without_tables(self.model.variables), *outer])}
         ):
@@ -400,9 +401,9 @@ class GossipCheckpoint(Callback):
             if places:
                 build_for([variables[place] for place in places], optimizers[name])
 
-    def _variables(self) -> list[Any]:
-        """Every variable of model and optimizers once, in a fixed order."""
-        optimizers = self._optimizers().values()
+    def _variables(self, *, of_all: bool = True) -> list[Any]:
+        """Every variable of the model, and of all optimizers or its own, once, in a fixed order."""
+        optimizers = self._optimizers().values() if of_all else [self.model.optimizer]
         state = [v for one in optimizers for v in variables_of(one, as_listed=True)]
         every = [*without_tables(self.model.variables), *state]
         return list({id(v): v for v in every}.values())
