@@ -7,11 +7,11 @@ be lost (``elastic/operations``).
 from __future__ import annotations
 
 import threading
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
+from queue import Empty
 from typing import Any, NamedTuple
 
 from gossip_hvd.buffer.memory import aligned_bytes
@@ -19,6 +19,7 @@ from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.collectives.joining import CONFIRMED, StepCounter, StepReport
 from gossip_hvd.collectives.request import Request, Response, request_for
 from gossip_hvd.failures.children import refuse_in_child
+from gossip_hvd.failures.deadlock import JOINED
 from gossip_hvd.failures.waits import Calls, Facts, errands, waiting
 from gossip_hvd.transport import PAUSE
 
@@ -154,12 +155,16 @@ class NamedOperations(ABC):
         return handle.response.joined
 
     def _next_to_follow(self) -> str | None:
-        text = f"rank {self.rank} has joined and waits for ranks that still have data"
-        with waiting(Facts(text), margin=float("inf")) as wait:
-            while errands.get() and self._steps.to_follow.empty():
+        facts = self._with_next_step(Facts(f"rank {self.rank} {JOINED}", follows=True))
+        with waiting(facts, margin=float("inf")) as wait:
+            while True:
+                with suppress(Empty):
+                    return self._steps.to_follow.get(timeout=PAUSE if errands.get() else LOOK)
                 wait.check()
-                time.sleep(PAUSE)
-            return self._steps.to_follow.get()
+
+    def _with_next_step(self, facts: Facts) -> Facts:
+        """Return the facts of a wait for the others' next step, by which a deadlock is found."""
+        return facts
 
     @abstractmethod
     def next_name(self, kind: str, members: int = 0) -> str:

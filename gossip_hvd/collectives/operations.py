@@ -34,7 +34,7 @@ import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from gossip_hvd import messages
 from gossip_hvd.buffer.mixing import Array
@@ -50,6 +50,7 @@ from gossip_hvd.failures.children import refuse_in_child
 from gossip_hvd.failures.exits import end_with
 from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.threads import start_thread
+from gossip_hvd.failures.waits import Calls, Facts
 from gossip_hvd.failures.watch import Watch
 from gossip_hvd.transport.mpi import Post
 from gossip_hvd.transport.world import World
@@ -144,7 +145,16 @@ class Operations(NamedOperations):
     def _count_anew(self) -> None:
         self._own = Requests(f"the operations of phase {self._epoch}", self._others)
         self._horovods = Requests(f"Horovod's operations of phase {self._epoch}", self._others)
-        self._watch.activity.operations = (self._own.calls, self._horovods.calls)
+        self._made = Calls(f"the steps of phase {self._epoch}", self.steps)
+        self._watch.activity.operations = (self._own.calls, self._horovods.calls, self._made)
+
+    def step(self, key: str) -> int:  # noqa: D102 - inherits its text
+        self._made.begun = number = super().step(key)
+        return number
+
+    def _with_next_step(self, facts: Facts) -> Facts:
+        # A rank that has joined too no longer tells of its steps, so it blocks nobody.
+        return replace(facts, key=self._made.key, sequence=self.steps + 1, partners=self._others)
 
     def count_horovod_request(self) -> Place | None:  # noqa: D102 - inherits its text
         refuse_in_child()

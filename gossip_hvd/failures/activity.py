@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 from gossip_hvd.failures.collector import frame_of_thread
 from gossip_hvd.failures.events import ByteCounts, TransferLog
-from gossip_hvd.failures.waits import Calls, Facts, Wait, current_waits, facts_of
+from gossip_hvd.failures.waits import THE_JOB, Calls, Facts, Wait, current_waits, facts_of
 
 DEBUGGERS = ("bdb.py", "pdb.py", "pydevd.py", "pydevd_frame.py")
 """Files of Python's own debugger, and of the debugger that editors use."""
@@ -46,7 +46,7 @@ class Activity:
         left: True once this rank trains no more.
         recorders: of the models that gossip.
         calls: what else this rank does together with others.
-        operations: count the named operations over all ranks; empty while ranks count differently.
+        operations: count the steps and the named operations over all ranks; empty in ``join``.
         skipping: for each model, what may run the round of a skipped step in the background.
     """
 
@@ -90,11 +90,14 @@ class Activity:
         """By key, the last exchange or call that this rank has begun.
 
         Left out is what another thread may begin during this wait, which is then no deadlock.
+        A rank in ``join`` may serve a step in ways that it does not count.
         """
         is_main = wait is not None and wait.thread == threading.main_thread().ident
         is_operation = bool(facts and facts.partners)
         if is_operation and not is_main:
             return {}
+        if facts and facts.follows:
+            return {calls.key: calls.begun for calls in self.calls if calls.key == THE_JOB}
         skipped = {one.may_run() for one in self.skipping} if is_operation else set()
         found = {one.key: one.flights for one in self.recorders if one.key not in skipped}
         found |= {calls.key: calls.begun for calls in self.calls}

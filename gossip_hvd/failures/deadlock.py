@@ -2,7 +2,8 @@
 
 Where one rank steps optimizer A then B, and another B then A, each waits in its first exchange for
 messages that the other sends only after that. So it is where a rank has no data left, and waits for
-all others to average their weights, while they wait for its gradients. Each rank says what it waits
+all others to average their weights, while they wait for its gradients; or where it waits in
+``join`` for their next step, while they wait for it in a collective. Each rank says what it waits
 in and what it has begun, so a cycle of such waits is certain as soon as it is seen, however old the
 answers are: nobody in it can have gone on.
 """
@@ -17,6 +18,16 @@ from gossip_hvd.advice import either, name_of
 
 RETRAINING = "parameters that require gradients"
 """Names the call in which ranks agree on other parameters to train."""
+
+JOINED = "has joined and waits for ranks that still have data"
+"""Says of a rank that it waits in ``join`` for the next step of the others."""
+
+AFTER_JOINING = (
+    "A rank that has ended its training, in join or at the end of Keras's fit, only follows the "
+    "steps of the others. Give all ranks equally many epochs, and let a callback set "
+    "model.stop_training on all of them or on none."
+)
+"""The advice if the others wait for such a rank in another call."""
 
 OWN_DECISION = (
     "A decision by a rank's own loss, or under gossip by its node's weights, can differ between "
@@ -96,14 +107,19 @@ def sentence(cycle: Sequence[int], waiters: Mapping[int, Waiter]) -> str:
             "that step.",
             attach="",
         )
-        advice = (
-            "The ranks differ in parameters that they train: freeze, unfreeze and add the same "
-            "ones in the same step on all ranks. Let one rank decide, and "
-            f"{name_of('hvd.broadcast_object')} it.{joined}"
-            if RETRAINING in texts
-            else "All ranks must take the same steps and make the same calls in the same order: "
-            f"look for a rank that has less data, or skips a step. {OWN_DECISION}"
-        )
+        if RETRAINING in texts:
+            advice = (
+                "The ranks differ in parameters that they train: freeze, unfreeze and add the same "
+                "ones in the same step on all ranks. Let one rank decide, and "
+                f"{name_of('hvd.broadcast_object')} it.{joined}"
+            )
+        elif JOINED in texts:
+            advice = f"{AFTER_JOINING} {OWN_DECISION}"
+        else:
+            advice = (
+                "All ranks must take the same steps and make the same calls in the same order: "
+                f"look for a rank that has less data, or skips a step. {OWN_DECISION}"
+            )
         return (
             f"ranks wait for each other in different calls: {texts}. None of these waits can end. "
             + advice

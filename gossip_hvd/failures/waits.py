@@ -21,6 +21,9 @@ from typing import NamedTuple, Protocol
 from gossip_hvd.errors import GossipError
 from gossip_hvd.failures.children import off_in_children, refuse_in_child
 
+THE_JOB = "the job"
+"""The key of the ``Calls`` that all ranks make together, outside their steps."""
+
 
 @dataclass(frozen=True)
 class Facts:
@@ -36,6 +39,7 @@ class Facts:
         travels: whether what is waited for may still be on its way from a peer that has left.
         known_by: world ranks that are not waited for, but know who is.
         partners: world ranks that must begin the same operation, of which any may be missing.
+        follows: whether the rank is in ``join``, and so takes part in the steps of others.
     """
 
     text: str
@@ -47,6 +51,7 @@ class Facts:
     travels: bool = False
     known_by: tuple[int, ...] = ()
     partners: tuple[int, ...] = ()
+    follows: bool = False
 
     def facts(self) -> Facts:
         """This; a wait whose description is known from the start is its own subject."""

@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import OperationError
 from gossip_hvd.failures.children import refuse_in_child
-from gossip_hvd.failures.waits import Calls, Facts, Wait, waiting
+from gossip_hvd.failures.waits import THE_JOB, Calls, Facts, Wait, waiting
 from gossip_hvd.failures.watch import Watch
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import EAGER, FAR, PAUSE
@@ -191,7 +191,7 @@ class World(Part):
             not_of_mpi = tcp_sockets()
             paths.open_connections(mpi, comm, wait)
             self._sockets = tcp_sockets() - not_of_mpi
-            super().__init__(mpi, comm.Dup(), range(size), rank, Calls("the job"))
+            super().__init__(mpi, comm.Dup(), range(size), rank, Calls(THE_JOB))
             self._find_hosts(wait)
 
     def _find_hosts(self, wait: Wait) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from gossip_hvd.failures.activity import Activity
 from gossip_hvd.failures.deadlock import Waiter, find_cycle, sentence
-from gossip_hvd.failures.waits import Calls, Facts, waiting
+from gossip_hvd.failures.waits import THE_JOB, Calls, Facts, waiting
 
 
 def waiter(key: str, sequence: int, peers: tuple[int, ...], **begun: int) -> Waiter:
@@ -110,3 +110,11 @@ def test_what_another_thread_may_begin_blocks_nobody() -> None:
         wait.thread += 1  # The program's main thread goes on.
         assert activity.begun(wait, operation) == {}
         assert activity.begun(wait, Facts("a round")) == {"gossip_hvd.0": 4}
+
+
+def test_a_rank_in_join_blocks_only_the_calls_of_the_whole_job() -> None:
+    activity, calls = Activity(0, 2, "here"), [Calls(THE_JOB, 5), Calls("gradients", 3)]
+    activity.calls.update(calls)
+    joined = Facts("rank 0 has joined", key="steps", sequence=4, partners=(1,), follows=True)
+    with waiting(joined) as wait:
+        assert activity.begun(wait, joined) == {THE_JOB: 5}

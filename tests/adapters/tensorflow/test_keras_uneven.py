@@ -44,3 +44,13 @@ def test_uneven_steps_end(
     assert not outcome.left
     if outcome.code:
         assert any(sentence in outcome.text for sentence in SENTENCES), outcome.text
+
+
+@pytest.mark.release
+def test_a_stop_on_one_rank_ends_the_job_without_a_timeout() -> None:
+    environ = {"KERAS_BACKEND": "tensorflow", "GOSSIP_HVD_STALL_TIMEOUT": "900"}
+    outcome = launch(PROGRAMS / "keras_stop_alone.py", 2, limit=100.0, environ=environ)
+    assert outcome.code == 1, outcome.text
+    for words in ("rank 0 has joined", "MetricAverageCallback", "model.stop_training"):
+        assert words in outcome.err, outcome.text
+    assert not outcome.left

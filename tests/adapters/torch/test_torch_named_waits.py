@@ -99,6 +99,21 @@ CASES = {
         code=1,
         says=(*DEADLOCK, "rank 1 waits for allreduce 'torch.test'"),
     ),
+    "a rank joins, and the other merges": Case(
+        STOPS_EARLY.format(
+            each_step="", at_the_end="hvd.join() if hvd.rank() else hvd.average_parameters(model)"
+        ),
+        ranks=2,
+        code=1,
+        says=(*DEADLOCK, "rank 1 has joined", "rank 0 waits for ranks [1]", "stop_training"),
+    ),
+    "a rank joins, and the others' steps are slow": Case(
+        STOPS_EARLY.format(
+            each_step="hvd.rank() == 2 and step == 5 and time.sleep(6)",
+            at_the_end="hvd.join()\nhvd.average_parameters(model)\nprint('done')",
+        ),
+        printed=3,
+    ),
     "a rank ends early": Case(
         STOPS_EARLY.format(each_step="hvd.allreduce(loss.detach())", at_the_end=""),
         ranks=2,
@@ -194,7 +209,7 @@ def seen(request: pytest.FixtureRequest) -> dict[str, Outcome]:
         return dict(zip(wanted, pool.map(run, wanted), strict=True))
 
 
-@pytest.mark.release(except_rows="a rank merges early")
+@pytest.mark.release(except_rows="a rank merges early|and the other merges")
 @pytest.mark.parametrize("name", CASES)
 def test_a_named_operation_that_lacks_a_rank(name: str, seen: dict[str, Outcome]) -> None:
     outcome, case = seen[name], CASES[name]
