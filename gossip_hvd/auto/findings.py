@@ -10,6 +10,9 @@ DATA_SKEW, RARE_ROWS, SHARED_UPDATES = "data skew", "rare rows", "shared updates
 SKIPPED_STEPS = "skipped steps"
 """The topic of the finding that the script skips more steps under gossip than before it."""
 
+DRIFT = "replica drift"
+"""The topic of the finding that gossip no longer keeps the replicas together."""
+
 WEIGHT_EDITS, CLIPPING = "weight edits", "clipping"
 """The topics of findings that the script changes weights or gradients as gossip cannot follow."""
 

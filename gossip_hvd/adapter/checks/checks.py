@@ -17,6 +17,7 @@ from gossip_hvd.adapter.checks.short_steps import ShortSteps
 from gossip_hvd.adapter.checks.slow_machines import SlowMachines
 from gossip_hvd.adapter.checks.surplus_rounds import SurplusRounds
 from gossip_hvd.auto.guards.data_skew import DataSkew
+from gossip_hvd.auto.guards.drift import Drift
 from gossip_hvd.auto.guards.habits import BentGradients, WeightEdits
 from gossip_hvd.auto.guards.rare_rows import RareRows
 from gossip_hvd.auto.guards.shared_updates import SharedUpdates
@@ -34,6 +35,7 @@ CHECKS: tuple[type[Check], ...] = (
     WeightEdits,
     BentGradients,
     DataSkew,
+    Drift,
     ShortSteps,
     RareRows,
     Overlap,

@@ -123,6 +123,29 @@ def test_an_optimizer_that_skips_more_steps_under_gossip_is_a_finding(me: Rank) 
     assert [call.args[0].topic for call in take_finding.call_args_list].count(SKIPPED_STEPS) == 1
 
 
+@pytest.mark.release
+@on_ranks([Job(4, adapter="tensorflow")])
+def test_gossip_ends_at_a_rate_that_only_all_reduce_bears(me: Rank) -> None:
+    random = np.random.default_rng(0)
+    x = random.random((200 * 64 * me.size, 64), dtype="float32")
+    y = x @ random.normal(size=(64, 128)) / 8 + 0.3 * random.normal(size=(len(x), 128))
+
+    def loss_after(optimizer, rows, batch):
+        keras.utils.set_random_seed(0)
+        model = keras.Sequential([keras.Input((64,)), keras.layers.Dense(128)])
+        model.compile(optimizer, "mse")
+        model.fit(x[rows], y[rows], batch_size=batch, shuffle=False, verbose=0)
+        return model.evaluate(x, y, batch_size=4096, verbose=0)
+
+    exact = loss_after(keras.optimizers.SGD(5.0), slice(None), 64 * me.size)
+    with slow_link(1.0, 12.0) as told:
+        ours = hvd.DistributedOptimizer(keras.optimizers.SGD(5.0), method="auto", timing="delayed")
+        loss = loss_after(ours, slice(me.rank, None, me.size), 64)
+    assert me.rank or any("the replicas were drifting apart" in line for line in told), told
+    assert ours.gossip.method.needs.replicated
+    assert loss < 1.1 * exact, (loss, exact, told)
+
+
 @on_ranks(GRAPH)
 def test_a_factored_state_keeps_the_all_reduce(me: Rank) -> None:
     with slow_link(1.0, 12.0) as told:

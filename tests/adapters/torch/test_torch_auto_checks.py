@@ -18,7 +18,7 @@ from torch.nn import functional
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.auto.candidates import ALL_REDUCES
-from gossip_hvd.auto.findings import DATA_SKEW, RARE_ROWS, SHARED_UPDATES, SHUFFLED_DATA
+from gossip_hvd.auto.findings import DATA_SKEW, DRIFT, RARE_ROWS, SHARED_UPDATES, SHUFFLED_DATA
 from gossip_hvd.auto.guards.data_skew import DataSkew
 from gossip_hvd.torch.core.checks import checked_steps
 from gossip_hvd.torch.core.checks.local_parameters import GradientMarks
@@ -29,14 +29,14 @@ pytestmark = pytest.mark.large_model
 class Training:
     """Trains a network with Adam; subclasses have the network and its loss."""
 
-    def __init__(self, me, kind=torch.optim.Adam, *, by_horovod=False):
+    def __init__(self, me, kind=torch.optim.Adam, *, by_horovod=False, **options):
         torch.manual_seed(0)
         self.me, self.model = me, self.network()
         optimizer, named = kind(self.model.parameters(), 3e-3), self.model.named_parameters()
         if by_horovod:
             self.optimizer = horovod.DistributedOptimizer(optimizer, named)
         else:
-            self.optimizer = hvd.DistributedOptimizer(optimizer, named, method="auto")
+            self.optimizer = hvd.DistributedOptimizer(optimizer, named, method="auto", **options)
         torch.manual_seed(1 + me.rank)
 
     @property
@@ -102,6 +102,32 @@ def test_skew_that_begins_late_is_found_under_gossip_also_between_joins(me: Rank
         assert me.rank or found.keys() == {SHUFFLED_DATA, DATA_SKEW}, found
         run.optimizer.gossip.close()
         del run
+
+
+class Regression(Training):
+    """Its inputs have a mean, so that one direction is steep."""
+
+    def network(self):
+        self.teacher = torch.randn(64, 128) / 8
+        return nn.Linear(64, 128)
+
+    def loss(self):
+        inputs = torch.rand(64, 64)
+        labels = inputs @ self.teacher + 0.3 * torch.randn(64, 128)
+        return functional.mse_loss(self.model(inputs), labels)
+
+
+@on_ranks([Job(4)])
+def test_gossip_ends_when_the_replicas_drift_and_all_reduce_goes_on_from_their_mean(me: Rank):
+    with slow_link(1.0, 12.0), findings() as found:
+        run = Regression(me, lambda weights, _: torch.optim.SGD(weights, 2.0), timing="delayed")
+        assert run.train(120).gossips
+        assert DRIFT not in found
+        run.optimizer.param_groups[0]["lr"] = 5.5
+        assert not run.train(80).gossips
+    assert me.rank or 120 < found[DRIFT] <= 160, found
+    assert len(set(me.gather(run.model.weight.detach().numpy().tobytes()))) == 1
+    assert run.loss() < 0.15
 
 
 @on_ranks([Job(2)])
