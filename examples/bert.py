@@ -116,7 +116,6 @@ def main() -> None:
     hvd.init(node_size=args.group_size)
     torch.manual_seed(presets.seed_of_rank(args.seed, hvd.rank()))
     device = devices.torch_device(hvd.local_rank())
-    in_16_bits = device.type == "cuda" and torch.cuda.get_device_capability() >= (8, 0)
     if hvd.rank() == 0:
         presets.note_two_nodes(args, hvd.nodes())
     tokens = own_tokens(args.text, args.small)
@@ -143,7 +142,7 @@ def main() -> None:
         factor = min(step / warm_up, 1 - (step - 1) / args.steps)
         optimizer.param_groups[0]["lr"] = args.rate * factor
         optimizer.zero_grad()
-        with torch.autocast(model.device.type, torch.bfloat16, enabled=in_16_bits):
+        with devices.mixed_precision(device):
             loss = model(**next(batches)).loss
         optimizer.gossip.report_loss(loss)  # Gossip-AGA adapts its period to it.
         loss.backward()
@@ -159,7 +158,7 @@ def main() -> None:
                 print(f"step {step}: loss {last_loss:.3f}, {speed}", flush=True)
 
     hvd.average_parameters(model.eval())
-    with torch.no_grad():
+    with torch.no_grad(), devices.mixed_precision(device):
         losses = [model(**batch_of(test, args, model)).loss for _ in range(TEST_BATCHES)]
     merged, seconds = hvd.allreduce(torch.stack(losses).mean()), done["seconds"]
     if hvd.rank() == 0:

@@ -1,13 +1,17 @@
-"""Chooses a rank's device, names it, and warns of a GPU that the program cannot use."""
+"""Chooses a rank's device and precision, and warns of a GPU that the program cannot use."""
 
 from __future__ import annotations
 
 import os
 import socket
 import sys
+from contextlib import nullcontext
 from typing import Any
 
 from gossip_hvd.info.launch import gpus
+
+BFLOAT16 = (8, 0)
+"""The first compute capability with that type, which needs no loss scaling."""
 
 TOO_SMALL = "this example's model is so small that it always trains on the CPU"
 REMEDIES = {
@@ -27,6 +31,14 @@ def torch_device(local_rank: int) -> Any:
         torch.cuda.set_device(device)
     announce_torch(device, local_rank)
     return device
+
+
+def mixed_precision(device: Any) -> Any:
+    """Return a context in which a GPU that has bfloat16 computes in it; others keep float32."""
+    import torch
+
+    has_it = device.type == "cuda" and torch.cuda.get_device_capability(device) >= BFLOAT16
+    return torch.autocast("cuda", torch.bfloat16) if has_it else nullcontext()
 
 
 def announce_torch(device: Any, local_rank: int) -> None:

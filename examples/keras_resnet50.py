@@ -106,7 +106,7 @@ def accuracy(model: keras.Model, test: Images, args: argparse.Namespace) -> floa
 def main() -> None:
     args = presets.parse(argparse.ArgumentParser(description=__doc__), "keras_resnet50")
     hvd.init(node_size=args.group_size)
-    if devices.choose_for_keras(hvd.local_rank()) >= (8, 0):
+    if devices.choose_for_keras(hvd.local_rank()) >= devices.BFLOAT16:
         keras.mixed_precision.set_global_policy("mixed_bfloat16")
     keras.utils.set_random_seed(presets.seed_of_rank(args.seed, hvd.rank()))
     if args.workers is None:

@@ -53,9 +53,10 @@ def resnet50(library: str, classes: list[str], small: bool = False) -> torch.nn.
 
 
 def scores(model: torch.nn.Module, images: torch.Tensor) -> torch.Tensor:
-    """Return the score of each class for each image."""
-    found = model(images)
-    return getattr(found, "logits", found)
+    """Return the score of each class for each image, in float32."""
+    with devices.mixed_precision(images.device):
+        found = model(images)
+    return getattr(found, "logits", found).float()
 
 
 def save(model: torch.nn.Module, folder: Path) -> None:
@@ -109,8 +110,6 @@ def main() -> None:
         seed(presets.seed_of_rank(args.seed, hvd.rank()))
     device = devices.torch_device(hvd.local_rank())
     torch.backends.cudnn.benchmark = True
-    in_16_bits = bool(args.paper) and device.type == "cuda"
-    in_16_bits = in_16_bits and torch.cuda.get_device_capability() >= (8, 0)
     if args.workers is None:
         args.workers = presets.spare_cores(hvd.allgather_object)
     if is_first := hvd.rank() == 0:
@@ -136,9 +135,8 @@ def main() -> None:
             follow_schedule(optimizer, schedule, epoch * schedule.steps + step)
             optimizer.zero_grad()
             for images, labels in islice(batches, schedule.passes):
-                with torch.autocast(device.type, torch.bfloat16, enabled=in_16_bits):
-                    pair = scores(model, images), labels
-                    loss = functional.cross_entropy(*pair, label_smoothing=args.smoothing)
+                pair = scores(model, images), labels
+                loss = functional.cross_entropy(*pair, label_smoothing=args.smoothing)
                 optimizer.gossip.report_loss(loss)  # Gossip-AGA adapts its period to it.
                 (loss / schedule.passes).backward()
             optimizer.step()

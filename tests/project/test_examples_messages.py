@@ -41,6 +41,21 @@ def test_a_gpu_that_is_not_used_is_named(gpus, visible, cuda, cause, monkeypatch
     )
 
 
+@pytest.mark.parametrize(
+    ("device", "capability", "mixed"),
+    [("cpu", (9, 0), False), ("cuda:1", (7, 0), False), ("cuda:1", (8, 0), True)],
+)
+def test_only_a_gpu_with_bfloat16_computes_in_it(device, capability, mixed, monkeypatch):
+    torch = pytest.importorskip("torch")
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda **_: True)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability)
+    with devices.mixed_precision(torch.device(device)):
+        assert torch.is_autocast_enabled("cuda") == mixed
+        assert (torch.get_autocast_dtype("cuda") == torch.bfloat16) == mixed
+        assert not torch.is_autocast_enabled("cpu")
+
+
 @pytest.mark.parametrize("rank", [0, 1])
 def test_keras_on_pytorch_gets_the_gpu_of_its_rank(rank, monkeypatch):
     torch, chosen = pytest.importorskip("torch"), []
