@@ -90,7 +90,12 @@ IMPORTERS = {
     "mpi4py": ("transport/mpi/",),
     "horovod": ("torch/", "tensorflow/"),
     "torch": ("torch/", "allreduce/gpu", *OF_PYTORCH),
-    "triton": ("allreduce/kernel", "allreduce/launches"),
+    "triton": (
+        "allreduce/kernel",
+        "allreduce/launches",
+        "torch/core/device/kernels",
+        "torch/core/device/mixing.py",
+    ),
     "tensorflow": ("tensorflow/", "tools/info/selftests/"),
     "keras": ("tensorflow/", "tools/info/selftests/"),
     "rich": ("tools/commands/",),

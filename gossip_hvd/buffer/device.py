@@ -1,8 +1,8 @@
 """The interface of a model's memory on a GPU, which works on large batches of chunks.
 
-The cost of a kernel launch does not depend on its size, so chunks are packed end to end into one
-flat tensor, computed there, and unpacked. Calls only queue their work. Arrays of the host that they
-were given must be left alone until the work is complete; ``Memory.save`` waits for all of it.
+The cost of a kernel launch does not depend on its size, so chunks are handled end to end, as one
+flat tensor. Calls only queue their work. Arrays of the host that they were given must be left alone
+until the work is complete; ``Memory.save`` waits for all of it.
 """
 
 from __future__ import annotations
@@ -149,6 +149,7 @@ class Device(ABC):
     """The part of a ``Memory`` whose slots are on a GPU; x is a batch of one slot.
 
     The result of an event is called a peak if it is the largest magnitude of some values, or NaN.
+    It is called a verdict if it is a number that is finite unless one of the values is not.
 
     Attributes:
         can_broadcast: whether the ranks of the node have a collective for ``broadcast``.
@@ -193,21 +194,25 @@ class Device(ABC):
         """Replace x by the flat tensor that ``values`` computes."""
 
     @abstractmethod
+    def can_mix(self, dtype: str) -> bool:
+        """Return whether ``mix``, ``difference`` and ``add`` work, with the bits of the host."""
+
+    @abstractmethod
     def mix(
         self, slot: str, chunks: Chunks, sent: Sequence[Array], terms: Terms, *, predicted: bool
     ) -> Event:
-        """Compute ``x ← x + Σⱼ wⱼ (rⱼ − sent)`` and its peak; an empty ``sent`` stands for x.
+        """Compute ``x ← x + Σⱼ wⱼ (rⱼ − sent)`` and a verdict; an empty ``sent`` stands for x.
 
         Where ``sent`` was ``predicted`` and equals x, the bits are those for an empty one.
         """
 
     @abstractmethod
     def difference(self, chunks: Chunks, sent: Sequence[Array], terms: Terms) -> Event:
-        """Compute ``Σⱼ wⱼ (rⱼ − sent)`` beside the program; the result is it and its peak."""
+        """Compute ``Σⱼ wⱼ (rⱼ − sent)`` beside the program; return it and a verdict."""
 
     @abstractmethod
     def add(self, slot: str, chunks: Chunks, change: Any, row: int = 1) -> Event:
-        """Add a complete change to x, and compute the peak of x; see ``read_rows`` for ``row``."""
+        """Add a complete change to x, with a verdict on x; see ``read_rows`` for ``row``."""
 
     @abstractmethod
     def quantizer(self, codec: Any, dtype: str) -> Any:

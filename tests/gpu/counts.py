@@ -15,7 +15,7 @@ smaller again, as for a model that is so much larger. Each rank prints what its 
 needed, in 8 bits or fewer its eighth, and with "+nccl" one in which the default times nothing.
 
     kernels      operations of PyTorch that are neither views nor allocations, copies included,
-                 and launches of the all-reduce's kernels, which are counted and not run
+                 and launches of the library's kernels; the all-reduce's are counted and not run
     waits        calls that block the host until the GPU has caught up; a poll is none
     down, up     bytes from the GPU to the host, and back
     collective   bytes that the rank gives to the host library's collectives, in so many ``calls``
@@ -36,6 +36,7 @@ import time
 import zlib
 from collections import Counter
 from contextlib import ExitStack, contextmanager, nullcontext
+from importlib import import_module
 from importlib.util import find_spec
 from unittest import mock
 
@@ -181,6 +182,10 @@ def patches(siblings, kept):
         count(on_host=1)
         return function(*args)
 
+    def kernel(function, *args):
+        count(kernels=1)
+        function(*args)
+
     def keep(function, self, what):
         kept.append((tensor := function(self, what)).nbytes)
         return tensor
@@ -191,6 +196,7 @@ def patches(siblings, kept):
         launch = "gossip_hvd.allreduce.launches._Launcher._launch"
         yield mock.patch(launch, side_effect=lambda *_: count(kernels=1))
         yield mock.patch.object(kernel_check, "_fault", return_value="")
+        yield counted(import_module("gossip_hvd.torch.core.device.kernels"), "launch", kernel)
     yield mock.patch.object(torchrun, "_divides_each", return_value=False)
     yield counted(progress.ThreadProgress, "_poll", poll)
     yield counted(LazyStream, "__call__", queue)

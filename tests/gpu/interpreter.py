@@ -1,4 +1,4 @@
-"""Runs the all-reduce's kernels on tensors of the CPU, in Triton's interpreter.
+"""Runs the library's kernels on tensors of the CPU, in Triton's interpreter.
 
 ``TRITON_INTERPRET`` would have to be set before Triton is imported, and would then hold for all
 tests of the process. Here Triton is changed only during a launch. A launch asks nothing of a tensor
@@ -16,6 +16,9 @@ from typing import Any
 from unittest import mock
 
 import numpy as np
+
+UNMAPPED = 1 << 62
+"""This bit is set in the addresses of ``strict_device``, which only kernels can follow."""
 
 _one_launch = threading.Lock()
 
@@ -37,6 +40,22 @@ def interpreted(
         for kernel in (kernels.encode, kernels.average, kernels.decode):
             stack.enter_context(mock.patch.object(kernel, "run", partial(_run, kernel, on_launch)))
         yield
+
+
+@cache
+def interpret_gossip() -> None:
+    """Interpret gossip's kernels from now on, in large programs; a round may outlast any context."""
+    from gossip_hvd.torch.core.device import kernels
+
+    kernels.VALUES = 1 << 15
+    for kernel in gossip_kernels():
+        kernel.run = partial(_run, kernel, lambda name: None)
+
+
+def gossip_kernels() -> list[Any]:
+    from gossip_hvd.torch.core.device import kernels
+
+    return [kernels.mix]
 
 
 def _run(
@@ -68,7 +87,15 @@ def _interpreting_language(kernel: Any) -> Iterator[None]:
         scope.set_attr(tl.tensor, "__index__", lambda scalar: int(scalar.handle.data.item()))
         unchecked = dataclasses.replace(interpreter_builder.options, sanitize_overflow=False)
         scope.set_attr(interpreter_builder, "options", unchecked)
+        for name in ("create_masked_load", "create_masked_store"):
+            access = partial(_mapped, getattr(interpreter_builder, name))
+            scope.set_attr(interpreter_builder, name, access)
         yield
+
+
+def _mapped(access: Callable[..., Any], pointers: Any, *others: Any, **more: Any) -> Any:
+    addresses = pointers.data & np.uint64(UNMAPPED - 1)
+    return access(dataclasses.replace(pointers, data=addresses), *others, **more)
 
 
 @cache

@@ -30,7 +30,7 @@ from gossip_hvd.torch.core.operations.backend import horovod
 from gossip_hvd.torch.core.reduction.gradients import _NOT_YET, Launched
 from gossip_hvd.torch.core.reduction.reduction import NodeReduction
 from gpu.allocator import GpuMemory
-from gpu.interpreter import interpreted
+from gpu.interpreter import interpret_gossip, interpreted
 
 
 class Clock:
@@ -151,6 +151,8 @@ class LazyStreams:
     memory = GpuMemory()
 
     def __init__(self, device: torch.device) -> None:
+        if find_spec("triton"):
+            interpret_gossip()
         self.device = device
         self.compute, self.side = LazyStream(program=True), LazyStream(program=False)
         self.aside, self._thread = self.side.event, threading.local()
@@ -255,6 +257,8 @@ def offloading(always: bool):
 def device_runs(*operations: str, of: type = DeviceMemory) -> Iterator[None]:
     """Fail unless each of these methods of a GPU's class is called within it."""
     missing = {*operations}
+    if not find_spec("triton"):  # The host then does what gossip's kernels would.
+        missing -= {"mix", "difference", "add", "read_rows"}
 
     def noting(name, method):
         def call(*args, **kwargs):

@@ -22,6 +22,7 @@ from torch.utils import backend_registration
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.model import saved
 from gossip_hvd.torch.core.operations import optimizer_state
+from gpu.interpreter import UNMAPPED
 from gpu.stand_in import LazyStreams
 
 NAME = "strict"
@@ -56,7 +57,7 @@ class DeviceTensor(torch.Tensor):
 
     def data_ptr(self):
         """Distinct, as addresses are, but mapped nowhere."""
-        return self.memory.data_ptr() | 1 << 62
+        return self.memory.data_ptr() | UNMAPPED
 
     def tolist(self):
         return self.cpu().tolist()

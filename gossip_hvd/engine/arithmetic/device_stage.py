@@ -206,6 +206,10 @@ class DeviceStage(ChunkApplier):
         else:
             super().apply(chunk)
 
+    def _add_change(self, chunk: ChunkState, now: Array, change: Array, copy: Array | None) -> bool:
+        """Leave the copy alone, since the GPU computes what the next round sends."""
+        return super()._add_change(chunk, now, change, None)
+
     def takes(self, chunk: ChunkState) -> bool:
         """Take a chunk whose messages are complete, unless the host has to apply it."""
         if quantized := self._coder.batch_of(chunk):
@@ -227,7 +231,8 @@ class DeviceStage(ChunkApplier):
         if self._stage.sparse:
             return self._stage is self._spec.plan.stages[-1]
         simple = chunk.slot != VARIANCE and policy_of(self._nan_policy, chunk.slot) != "skip"
-        return self._linear and simple and bool(chunk.sources)
+        is_linear = self._linear and simple and bool(chunk.sources)
+        return is_linear and self._device.can_mix(chunk.format.place.dtype)
 
     @in_range(MIX)
     def _apply_batch(self, batch: Batch) -> bool:
@@ -249,8 +254,8 @@ class DeviceStage(ChunkApplier):
             corrects = spec.predicted and not first.format.rounded
             event = self._device.mix(first.slot, _places(batch), sent, terms, predicted=corrects)
         elif (self._differences.get(first.key) or self._start_difference(batch)).done():
-            change, peak = self._differences.pop(first.key).result
-            self._require_finite(batch, peak)
+            change, verdict = self._differences.pop(first.key).result
+            self._require_finite(batch, verdict)
             self._learn_steps(batch)
             event = self._device.add(first.slot, _places(batch), change)
             for chunk in batch:
@@ -305,8 +310,8 @@ class DeviceStage(ChunkApplier):
         terms = [(each[0][0].weight, [values for _, values in each]) for each in by_peer]
         return [chunk.sent for chunk in batch if chunk.sent is not None], terms
 
-    def _require_finite(self, batch: Batch, peak: Any) -> None:
-        if math.isfinite(float(peak)) or policy_of(self._nan_policy, batch[0].slot) != "raise":
+    def _require_finite(self, batch: Batch, verdict: Any) -> None:
+        if math.isfinite(float(verdict)) or policy_of(self._nan_policy, batch[0].slot) != "raise":
             return
 
         def is_finite(chunk: ChunkState) -> bool:

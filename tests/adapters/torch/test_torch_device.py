@@ -124,7 +124,7 @@ class Nodes:
         return torch.stack(rows).cpu()
 
 
-def assert_as_on_the_cpu(method: Method, timing: str, within: float = 1e-6, **how: Any) -> None:
+def assert_as_on_the_cpu(method: Method, timing: str, within: float = 0, **how: Any) -> None:
     expected = Nodes(CPU, method, timing, **how).train(skipped=2)
     with a_card() as device:
         nodes = Nodes(device, method, timing, **how)
@@ -205,8 +205,8 @@ def test_every_method_that_runs_on_device(name: str, timing: str) -> None:
         {"wire_dtype": "bfloat16"},
         {"wire_dtype": "float16"},
         {"wire_dtype": "int8"},
-        {"dtype": torch.bfloat16, "within": 2e-2},
-        {"dtype": torch.float64, "within": 1e-14},
+        {"dtype": torch.bfloat16},
+        {"dtype": torch.float64},
         {"dtype": torch.complex64},
         {"nan_policy": "skip"},
     ],
@@ -319,7 +319,7 @@ def test_scratch_memory_is_bounded_by_a_batch(
 
     streams.here = lambda work: queue(lambda: counted(work))
     nodes.train(1)
-    assert 4 * devices.BATCH <= allocations.most <= per_value * devices.BATCH
+    assert 2 * devices.BATCH <= allocations.most <= per_value * devices.BATCH
 
 
 @pytest.mark.parametrize("kept", [1, 120, 700, 4096])

@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import numpy as np
 import torch
@@ -44,13 +44,16 @@ from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.cuda import Streams
 from gossip_hvd.torch.core.device.host_fallback import HostFallback
-from gossip_hvd.torch.core.device.kernel_check import runs_kernels
+from gossip_hvd.torch.core.device.kernel_check import passes_for_gossip, runs_kernels
 from gossip_hvd.torch.core.device.modulo import Quantizer
 from gossip_hvd.torch.core.device.modulo_check import checked_quantizer, difference_on_sample
 from gossip_hvd.torch.core.device.tensor_memory import History, Part, TorchMemory, flat, whole
 from gossip_hvd.torch.core.device.top_k import DeviceTopK
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.backend import horovod, supports_device
+
+if TYPE_CHECKING:
+    from gossip_hvd.torch.core.device.mixing import Mixer
 
 Result = TypeVar("Result")
 
@@ -80,7 +83,11 @@ def memory_for(
     streams = cuda.streams_of(first) if runs_on_device(method) and not others else None
     if streams is None:
         return TorchMemory(layout, parameters, slots, history, part)
-    return DeviceMemory(streams, node, layout, parameters, slots, history, part, host=host)
+    memory = DeviceMemory(streams, node, layout, parameters, slots, history, part, host=host)
+    if method.needs.gossiped and not (method.needs.shared or method.needs.replicated):
+        for dtype in {field.dtype for field in layout.fields}:
+            memory.can_mix(dtype)  # A first launch beside NCCL's kernels may deadlock.
+    return memory
 
 
 class Scattered(NamedTuple):
@@ -152,6 +159,7 @@ class DeviceMemory(TorchMemory, Device):
         self._unsaved: list[Event] = []
         self._reduced_versions: list[int] | None = None
         self._quantizers: dict[tuple[Any, str], Quantizer | None] = {}
+        self._mixes: dict[str, bool] = {}
         self._last_peak = 0
         self._peak_of_program = 0
         self._pinned: weakref.WeakValueDictionary[int, Bytes] = weakref.WeakValueDictionary()
@@ -332,40 +340,41 @@ class DeviceMemory(TorchMemory, Device):
         target = self._slot(slot, chunks)
         self._change(lambda: target.unpack(values()))
 
+    def can_mix(self, dtype: str) -> bool:
+        """See ``Device.can_mix``."""
+
+        def self_test() -> str:
+            from gossip_hvd.torch.core.device.mixing_check import first_difference
+
+            return first_difference(dtype, self._upload, self.aside)
+
+        if dtype not in self._mixes:
+            self._mixes[dtype] = passes_for_gossip((self._device, dtype), self_test, "mix")
+        return self._mixes[dtype]
+
+    def _mixer(self, chunks: Chunks, slot: str | None = None, row: int = 1) -> Mixer:
+        from gossip_hvd.torch.core.device.mixing import Mixer  # It imports Triton.
+
+        parts = self._slot(slot, chunks, row).parts if slot else ()
+        return Mixer(chunks[0].dtype, self._upload, parts)
+
     def mix(
         self, slot: str, chunks: Chunks, sent: Sequence[Array], terms: Terms, *, predicted: bool
     ) -> Event:
         """See ``Device.mix``."""
-        wide = _wide(chunks)
-
-        def weighted(x: torch.Tensor) -> torch.Tensor:
-            if sent:
-                guess = self._upload(sent)
-                equal = x == guess
-                x, error = guess, x.sub_(guess).masked_fill_(equal, -0.0)
-            x.mul_(1.0 - sum(weight for weight, _ in terms))
-            for weight, values in terms:
-                x.add_(self._upload(values), alpha=weight)
-            return x.add_(error) if sent else x
-
-        def by_differences(x: torch.Tensor) -> torch.Tensor:
-            return x.add_(self._difference(self._upload(sent) if sent else x, terms, wide))
-
-        exact = (predicted or not sent) and wide == getattr(torch, chunks[0].dtype)
-        return self._update(slot, chunks, weighted if exact else by_differences)
+        mixer = self._mixer(chunks, slot)
+        return self._change(
+            lambda: mixer.mix(self._upload(sent) if sent else None, terms, predicted=predicted)
+        )
 
     def difference(self, chunks: Chunks, sent: Sequence[Array], terms: Terms) -> Event:
         """See ``Device.difference``."""
-
-        def work() -> tuple[torch.Tensor, torch.Tensor]:
-            change = self._difference(self._upload(sent), terms, _wide(chunks))
-            return change, _peak(change)
-
-        return self.streams.aside(work)
+        return self.aside(lambda: self._mixer(chunks).difference(self._upload(sent), terms))
 
     def add(self, slot: str, chunks: Chunks, change: torch.Tensor, row: int = 1) -> Event:
         """See ``Device.add``."""
-        return self._update(slot, chunks, lambda x: x.add_(self._share(change).to(x.device)), row)
+        mixer = self._mixer(chunks, slot, row)
+        return self._change(lambda: mixer.add(self._share(change).to(self._device)))
 
     def spare_bytes(self, held: int) -> int:
         """See ``Device.spare_bytes``: half of what the program's peak and ``RESERVE`` leave free.
@@ -501,33 +510,6 @@ class DeviceMemory(TorchMemory, Device):
         self._unsaved.append(event := self._queue(work))
         return event
 
-    def _update(
-        self,
-        slot: str,
-        chunks: Chunks,
-        compute: Callable[[torch.Tensor], torch.Tensor],
-        row: int = 1,
-    ) -> Event:
-        """Queue ``x ← compute(x)``; the result is the peak of x."""
-        values = self._slot(slot, chunks, row)
-
-        def work() -> torch.Tensor:
-            values.unpack(x := compute(values.pack()))
-            return _peak(x)
-
-        return self._change(work)
-
-    def _difference(self, own: torch.Tensor, terms: Terms, wide: torch.dtype) -> torch.Tensor:
-        """Return ``Σⱼ wⱼ (rⱼ − own)``."""
-        total: Any = None
-        for weight, values in terms:
-            term = self._upload(values).to(wide)
-            equal = term == own  # Equal infinities do not differ.
-            term.sub_(own).masked_fill_(equal, 0).mul_(weight)
-            total = term if total is None else total.add_(term)
-            del term, equal  # before the next ones are allocated
-        return torch.as_tensor(total, device=own.device)
-
     def _upload(self, arrays: Sequence[Array], *, may_block: bool = False) -> torch.Tensor:
         """Start to copy arrays of one dtype to the GPU, end to end.
 
@@ -629,7 +611,3 @@ def _to_host(tensor: torch.Tensor) -> torch.Tensor:
 
 def _peak(x: torch.Tensor) -> torch.Tensor:
     return _to_host(torch.linalg.vector_norm(x, torch.inf))
-
-
-def _wide(chunks: Chunks) -> torch.dtype:
-    return torch.float64 if chunks[0].dtype == "float64" else torch.float32

@@ -1,0 +1,134 @@
+"""Gossip's kernels have the bits of the C loops in Triton's interpreter, and compile for GPUs."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from gpu.interpreter import gossip_kernels, interpret_gossip
+from gpu.stand_in import a_card
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from installed import has, needs
+from test_torch_device import CPU, Nodes
+
+from gossip_hvd.buffer.device import Event
+from gossip_hvd.methods import Crossover
+from gossip_hvd.methods.drift_correction import DriftCorrection
+from gossip_hvd.torch.core.device import kernel_check
+from gossip_hvd.torch.core.device.device_memory import DeviceMemory
+
+pytestmark = [
+    needs("triton", "3.6", "a kernel"),
+    pytest.mark.skipif(torch.cuda.is_available(), reason="a GPU runs the kernels' self-tests"),
+]
+
+if has("triton", "3.6"):
+    import triton
+    from triton.backends.compiler import GPUTarget
+
+    from gossip_hvd.torch.core.device import kernels, mixing, mixing_check
+
+DTYPES = "float32", "bfloat16", "float16"
+
+
+def upload(arrays):
+    data = torch.from_numpy(np.concatenate([array.view(np.uint8) for array in arrays]))
+    return data.view(getattr(torch, f"{arrays[0].dtype}"))
+
+
+def at_once(work):
+    interpret_gossip()
+    return Event(lambda: True, lambda: None, [work()])
+
+
+@pytest.mark.parametrize("form", ["blocking", "predicted", "rounded", "delayed"])
+@settings(max_examples=15, deadline=None, derandomize=True)
+@given(
+    dtype=st.sampled_from([*DTYPES, "float64"]),
+    wire=st.sampled_from([None, *DTYPES]),
+    weights=st.lists(st.sampled_from([0.5, 1 / 3, 0.1, 1.0]), min_size=1, max_size=3),
+    sizes=st.lists(st.integers(1, 9000) | st.just(4096), min_size=1, max_size=5),
+    awkward=st.sampled_from([0, 0.001, 0.3]),
+    seed=st.integers(0, 2**32 - 1),
+)
+def test_any_tensors_are_mixed_as_by_the_c_loops(form, dtype, wire, weights, sizes, awkward, seed):
+    wire = wire if wire and form in ("rounded", "delayed") else dtype
+    sample = mixing_check.Sample(form, dtype, wire, weights, sizes, awkward, seed)
+    assert not sample.differs(upload, at_once)
+
+
+@pytest.mark.parametrize(
+    ("fault", "timing", "how"),
+    [
+        ("Triton is not installed", "atc", {"wire_dtype": "int4"}),
+        ("differs from the CPU in predicted", "awc", {"drift_correction": DriftCorrection(0.75)}),
+        ("self-test has failed", "awc", {"wire_dtype": "bfloat16"}),
+    ],
+)
+def test_without_kernels_the_c_loops_mix(fault, timing, how, monkeypatch, caplog):
+    monkeypatch.setattr(kernel_check, "_faults_of_gossip", {})
+    if "installed" in fault:
+        monkeypatch.setattr(kernel_check, "find_spec", lambda _: None)
+    else:
+        monkeypatch.setattr(mixing, "_bits", (lambda _: 0) if "differs" in fault else None)
+    for name in ("mix", "difference", "add"):
+        monkeypatch.setattr(DeviceMemory, name, None)
+    with a_card() as device:
+        nodes = Nodes(device, Crossover(), timing, **how)
+    assert len([text for text in caplog.messages if fault in text]) == 1, "at the start"
+    assert torch.equal(nodes.train(5, 3), Nodes(CPU, Crossover(), timing, **how).train(5, 3))
+    assert len([text for text in caplog.messages if "cannot run the kernels" in text]) == 1
+
+
+@pytest.fixture
+def built(arch, tmp_path, monkeypatch):
+    """Let a launch only compile its kernel, and collect what it would have run."""
+    driver = SimpleNamespace(
+        get_current_device=lambda: "absent",
+        get_current_stream=lambda device: 0,
+        get_current_target=lambda: GPUTarget("cuda", arch, 32),
+    )
+    interpret_gossip()
+    monkeypatch.setattr(triton.runtime.driver, "_active", driver)
+    monkeypatch.setattr(kernels, "VALUES", kernels.STRETCH.value)
+    monkeypatch.setenv("TRITON_CACHE_DIR", f"{tmp_path}")
+    found = []
+
+    def build(kernel, *arguments, **options):
+        found.append(triton.JITFunction.run(kernel, *arguments, **options | {"warmup": True}))
+
+    for kernel in gossip_kernels():
+        monkeypatch.setattr(kernel, "run", partial(build, kernel))
+    yield found
+    for kernel in gossip_kernels():
+        kernel.device_caches.pop("absent", None)
+
+
+def assert_exact(built, count):
+    assert len(set(map(id, built))) == count
+    for kernel in built:
+        assert kernel.asm["cubin"]
+        assert not re.findall(
+            r"\b(?:fma\.|div\.full|\w+\.approx|[\w.]+\.ftz)\S*", kernel.asm["ptx"]
+        )
+
+
+def builds(kinds, *covering):
+    return [
+        pytest.param(arch, kind, marks=() if (arch, kind) in covering else pytest.mark.release)
+        for arch in (75, 80, 90)
+        for kind in kinds
+    ]
+
+
+@pytest.mark.parametrize(("arch", "wide"), builds(["float32", "float64"], (75, "float32")))
+def test_one_kernel_mixes_in_every_form_and_rounds_as_c_does(wide, built):
+    for dtype in DTYPES if wide == "float32" else [wide]:
+        for form, wire in ("blocking", dtype), ("predicted", dtype), ("delayed", "float16"):
+            mixing_check.Sample(form, dtype, wire, [0.5, 0.5], [1]).differs(upload, at_once)
+    assert_exact(built, 1)
