@@ -155,6 +155,11 @@ def in_node(function, own, whole, group):
     return function(own, whole, group)
 
 
+def kernel(function, *args):
+    count(kernels=1)
+    function(*args)
+
+
 def patches(siblings, kept):
     def poll(function, self):
         with modes() if counting_now.is_set() else nullcontext():
@@ -181,10 +186,6 @@ def patches(siblings, kept):
     def loop(function, *args):
         count(on_host=1)
         return function(*args)
-
-    def kernel(function, *args):
-        count(kernels=1)
-        function(*args)
 
     def keep(function, self, what):
         kept.append((tensor := function(self, what)).nbytes)

@@ -44,7 +44,7 @@ def interpreted(
 
 @cache
 def interpret_gossip() -> None:
-    """Interpret gossip's kernels from now on, in large programs; a round may outlast any context."""
+    """Interpret gossip's kernels from now on, in large programs; rounds outlast contexts."""
     from gossip_hvd.torch.core.device import kernels
 
     kernels.VALUES = 1 << 15
@@ -55,7 +55,7 @@ def interpret_gossip() -> None:
 def gossip_kernels() -> list[Any]:
     from gossip_hvd.torch.core.device import kernels
 
-    return [kernels.mix]
+    return [kernels.mix, kernels.encode, kernels.decode, kernels.difference]
 
 
 def _run(

@@ -60,7 +60,7 @@ class BatchCodec(Protocol):
     def distances(self, decoded: Any, received: Any) -> Array:
         """Return how far each row is from this node's; infinite if it could not be read."""
 
-    def difference(self, terms: Sequence[tuple[float, Any, Array, Array]]) -> list[Any]:
+    def difference(self, terms: Sequence[tuple[float, Array, Array]]) -> list[Any]:
         """On the GPU: keep Σⱼ wⱼ (rⱼ − x̂); return the distances of the rows that came in full."""
 
     def take_change(self) -> Any:
@@ -245,7 +245,7 @@ class DeviceCoder(RelativeCoder):
         terms, found = [], []
         for one in batch.states:
             one.received = []
-        for i, received in enumerate(batch.received):
+        for i in range(len(state.sources)):
             measured, again = [], [np.empty(0, np.float32)]
             for one in batch.states:
                 transfer, peer = one.sources[i]
@@ -255,7 +255,7 @@ class DeviceCoder(RelativeCoder):
                     one.received.append((transfer, again[-1]))
             found.append(np.concatenate(measured))
             rows = np.flatnonzero(np.isinf(found[-1]))
-            terms.append((state.sources[i][0].weight, received, rows, np.concatenate(again)))
+            terms.append((state.sources[i][0].weight, rows, np.concatenate(again)))
         batch.received = []
         event = self._device.aside(partial(batch.codec.difference, terms))
         batch.difference = event.then(partial(self._keep_distances, batch, found))

@@ -14,9 +14,12 @@ from gpu.stand_in import a_card
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from installed import has, needs
-from test_torch_device import CPU, Nodes
+from test_torch_device import CPU, Allocations, Nodes
 
 from gossip_hvd.buffer.device import Event
+from gossip_hvd.buffer.mixing import dtype_of
+from gossip_hvd.compression.modulo import WIDTHS
+from gossip_hvd.compression.rows import ROW, Rows
 from gossip_hvd.methods import Crossover
 from gossip_hvd.methods.drift_correction import DriftCorrection
 from gossip_hvd.torch.core.device import kernel_check
@@ -31,7 +34,7 @@ if has("triton", "3.6"):
     import triton
     from triton.backends.compiler import GPUTarget
 
-    from gossip_hvd.torch.core.device import kernels, mixing, mixing_check
+    from gossip_hvd.torch.core.device import kernels, mixing_check, modulo, modulo_check
 
 DTYPES = "float32", "bfloat16", "float16"
 
@@ -62,6 +65,69 @@ def test_any_tensors_are_mixed_as_by_the_c_loops(form, dtype, wire, weights, siz
     assert not sample.differs(upload, at_once)
 
 
+def quantized_difference(wire, dtype, sample=None):
+    quantizer = modulo.Quantizer(WIDTHS[wire], dtype, upload)
+    return modulo_check.first_difference(
+        quantizer, sample or modulo_check.sample_of(dtype), at_once
+    )
+
+
+@pytest.mark.parametrize("wire", WIDTHS)
+@settings(max_examples=20, deadline=None, derandomize=True)
+@given(
+    dtype=st.sampled_from(DTYPES),
+    parts=st.lists(st.integers(1, 3 * ROW // 16).map(lambda n: 16 * n), min_size=1, max_size=4),
+    scale=st.sampled_from([1e-42, 1e-30, 1e-6, 0.02, 1, 1e4, 1e37]),
+    special=st.lists(st.sampled_from([0.0, -0.0, np.inf, -np.inf, np.nan, 3e38]), max_size=3),
+    key=st.integers(0, 255),
+    weight=st.sampled_from([0.5, 1 / 3]),
+    seed=st.integers(0, 2**32 - 1),
+)
+def test_rows_are_quantized_as_by_the_c_loops(
+    wire, dtype, parts, scale, special, key, weight, seed
+):
+    random, rows = np.random.default_rng(seed), Rows(*parts)
+    apart = scale * random.choice([0, 1e-5, 1e-2, 1], rows.count)
+    values = scale * random.normal(size=rows.size) * (random.random(rows.size) < 0.8)
+    values = values + rows.spread(apart) * random.uniform(-0.5, 0.5, (2, rows.size)) * (values != 0)
+    for value in special:
+        values[random.integers(2, size=2), random.integers(rows.size)] = value
+    known = (apart + scale / 1e3) * random.choice([0, 0.5, 2, 2, np.inf], (2, rows.count))
+    with np.errstate(over="ignore"):
+        sample = modulo_check.Sample(
+            rows, values.astype(dtype_of(dtype)), known.astype("f4"), key, weight
+        )
+    assert not quantized_difference(wire, dtype, sample)
+
+
+@pytest.mark.parametrize(
+    ("function", "fault"),
+    [("_quarter", "message"), ("_values", "quantized"), ("_for_mixing", "mixed")],
+)
+def test_the_self_test_finds_a_fault_of_each_step(function, fault, monkeypatch):
+    right = getattr(kernels, function)
+    monkeypatch.setattr(kernels, function, lambda *given: right(*given) * 3)
+    assert fault in quantized_difference("int4", "bfloat16")
+
+
+@needs("torch", "2.2", "a weak reference to a storage")
+def test_a_batch_takes_little_more_than_its_own_and_its_peers_values():
+    with Allocations() as allocations:
+        quantized_difference("int4", "float32")
+    assert 8 <= allocations.most / (ROW * modulo_check.sample_of("float32").rows.count) <= 12
+
+
+def test_a_gpu_that_quantizes_otherwise_leaves_that_to_the_host(monkeypatch, caplog):
+    monkeypatch.setattr(kernel_check, "_faults_of_gossip", {})
+    monkeypatch.setattr(modulo, "TAILS", modulo.TAILS * np.uint64(3))
+    monkeypatch.setattr(DeviceMemory, "read_rows", None)
+    how = {"node_size": 1, "wire_dtype": "int4"}
+    with a_card() as device:
+        found = Nodes(device, Crossover(), "awc", **how).train(4)
+    assert torch.equal(found, Nodes(CPU, Crossover(), "awc", **how).train(4))
+    assert len([text for text in caplog.messages if "the kernels that quantize" in text]) == 1
+
+
 @pytest.mark.parametrize(
     ("fault", "timing", "how"),
     [
@@ -75,7 +141,7 @@ def test_without_kernels_the_c_loops_mix(fault, timing, how, monkeypatch, caplog
     if "installed" in fault:
         monkeypatch.setattr(kernel_check, "find_spec", lambda _: None)
     else:
-        monkeypatch.setattr(mixing, "_bits", (lambda _: 0) if "differs" in fault else None)
+        monkeypatch.setattr(kernels, "float_argument", (lambda _: 0) if "CPU" in fault else None)
     for name in ("mix", "difference", "add"):
         monkeypatch.setattr(DeviceMemory, name, None)
     with a_card() as device:
@@ -132,3 +198,13 @@ def test_one_kernel_mixes_in_every_form_and_rounds_as_c_does(wide, built):
         for form, wire in ("blocking", dtype), ("predicted", dtype), ("delayed", "float16"):
             mixing_check.Sample(form, dtype, wire, [0.5, 0.5], [1]).differs(upload, at_once)
     assert_exact(built, 1)
+
+
+@pytest.mark.parametrize(("arch", "wire"), builds(WIDTHS, (80, "int6"), (90, "int4")))
+def test_three_kernels_quantize_every_dtype_and_round_as_c_does(wire, built):
+    for dtype, count, key in ("float32", 1, 1), ("bfloat16", 16, 0), ("float16", 3, 77):
+        batch = modulo.Quantizer(WIDTHS[wire], dtype, upload).batch(key, [Rows(count * ROW)])
+        batch.encode(upload([np.zeros(count * ROW, dtype_of(dtype))]), np.ones(count, "f4"))
+        batch.decode(batch.received([np.zeros(count * (8 + 64 * WIDTHS[wire].bits), np.uint8)]))
+        batch.difference([(0.5, np.arange(count // 2), np.zeros(count // 2 * ROW, "f4"))])
+    assert_exact(built, 3)

@@ -3,23 +3,16 @@
 from __future__ import annotations
 
 import tracemalloc
-from pathlib import Path
 from unittest import mock
 
 import numpy as np
 import pytest
 import torch
-from gpu import strict_device
 from gpu.stand_in import a_card, device_runs, offloading
-from hypothesis import given, settings
-from hypothesis import strategies as st
-from installed import needs
-from launch import launch
-from test_torch_device import CPU, Allocations, Nodes
+from installed import has, needs
+from test_torch_device import CPU, Nodes
 
 from gossip_hvd.buffer import device as devices
-from gossip_hvd.buffer.device import Event
-from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.compression.rows import ROW, Rows
 from gossip_hvd.engine.arithmetic.device_coder import DeviceCoder
@@ -27,62 +20,15 @@ from gossip_hvd.errors import NotFiniteError
 from gossip_hvd.methods import Crossover, Gossip, GossipGraD
 from gossip_hvd.methods.drift_correction import DriftCorrection
 from gossip_hvd.methods.plan import WEIGHTS
-from gossip_hvd.torch.core.device.device_memory import DeviceMemory
-from gossip_hvd.torch.core.device.modulo import DeviceModulo, Quantizer
-from gossip_hvd.torch.core.device.modulo_check import Sample, first_difference, sample_of
+from gossip_hvd.torch.core.device.device_memory import DeviceMemory, Scattered
 from gossip_hvd.transport import exchange
 
+pytestmark = needs("triton", "3.6", "a kernel")
+
+if has("triton", "3.6"):
+    from gossip_hvd.torch.core.device.modulo import DeviceModulo, Quantizer
+
 ON_DEVICE = "encode", "decode", "own_rows", "difference", "take_change"
-DTYPES = "float32", "bfloat16", "float16"
-
-
-def upload(arrays):
-    data = torch.from_numpy(np.concatenate([array.view(np.uint8) for array in arrays]))
-    return data.view(getattr(torch, f"{arrays[0].dtype}"))
-
-
-def at_once(work):
-    return Event(lambda: True, lambda: None, [work()])
-
-
-@pytest.mark.parametrize("wire", WIDTHS)
-@settings(max_examples=40, deadline=None, derandomize=True)
-@given(
-    dtype=st.sampled_from(DTYPES),
-    parts=st.lists(st.integers(1, 3 * ROW // 16).map(lambda n: 16 * n), min_size=1, max_size=4),
-    scale=st.sampled_from([1e-42, 1e-30, 1e-6, 0.02, 1, 1e4, 1e37]),
-    special=st.lists(st.sampled_from([0.0, -0.0, np.inf, -np.inf, np.nan, 3e38]), max_size=3),
-    key=st.integers(0, 255),
-    weight=st.sampled_from([0.5, 1 / 3]),
-    seed=st.integers(0, 2**32 - 1),
-)
-def test_tensors_get_the_bits_of_the_c_loops(wire, dtype, parts, scale, special, key, weight, seed):
-    random, rows = np.random.default_rng(seed), Rows(*parts)
-    apart = scale * random.choice([0, 1e-5, 1e-2, 1], rows.count)
-    values = scale * random.normal(size=rows.size) * (random.random(rows.size) < 0.8)
-    values = values + rows.spread(apart) * random.uniform(-0.5, 0.5, (2, rows.size)) * (values != 0)
-    for value in special:
-        values[random.integers(2, size=2), random.integers(rows.size)] = value
-    known = (apart + scale / 1e3) * random.choice([0, 0.5, 2, 2, np.inf], (2, rows.count))
-    with np.errstate(over="ignore"):
-        sample = Sample(rows, values.astype(dtype_of(dtype)), known.astype("f4"), key, weight)
-    assert not first_difference(Quantizer(WIDTHS[wire], dtype, upload), sample, at_once)
-
-
-@pytest.mark.parametrize(
-    ("method", "fault"),
-    [
-        ("_packed", "message"),
-        ("_values", "quantized"),
-        ("_unpacked", "rows"),
-        ("_for_mixing", "mixed"),
-    ],
-)
-def test_the_comparison_finds_a_fault_of_each_step(method, fault, monkeypatch):
-    right = getattr(DeviceModulo, method)
-    monkeypatch.setattr(DeviceModulo, method, lambda *given: right(*given) * 3)
-    quantizer = Quantizer(WIDTHS["int4"], "float32", upload)
-    assert fault in first_difference(quantizer, sample_of("float32"), at_once)
 
 
 def test_the_host_copies_a_message_once_at_each_end():
@@ -193,16 +139,6 @@ def test_a_checkpoint_has_the_values_that_the_gpu_has_sent():
     assert found == snapshot(Nodes(CPU, Crossover(), "awc", **how))
 
 
-def test_a_gpu_that_rounds_otherwise_leaves_the_work_to_the_host(monkeypatch, caplog):
-    expected, nodes = both(Crossover(), "awc")
-    right = DeviceModulo._points
-    monkeypatch.setattr(DeviceModulo, "_points", lambda self, x, s: right(self, x * 1.0000001, s))
-    monkeypatch.setattr(DeviceMemory, "read_rows", None)
-    assert torch.equal(nodes.train(5), expected)
-    warnings = [text for text in caplog.messages if "cannot quantize float32 weights" in text]
-    assert len(warnings) == len(nodes.slots)
-
-
 def test_a_full_gpu_leaves_the_work_to_the_host(monkeypatch):
     expected, nodes = both(Crossover(), "atc")
     monkeypatch.setattr(DeviceMemory, "read_rows", None)
@@ -210,14 +146,20 @@ def test_a_full_gpu_leaves_the_work_to_the_host(monkeypatch):
         assert torch.equal(nodes.train(5), expected)
 
 
-@pytest.mark.slow
-@pytest.mark.extended
-@pytest.mark.skipif(not strict_device.is_supported(), reason="this PyTorch has no Python devices")
-def test_the_host_completes_a_round_in_which_the_gpu_runs_out_of_memory():
-    program = f"import sys, gossip_hvd.torch\nsys.path.append({str(Path(__file__).parent)!r})\n"
-    outcome = launch(f"{program}from gpu.out_of_memory import main\nmain()", 1, launcher="python")
-    assert "all cases are right" in outcome.out, outcome.text
-    assert outcome.text.count("GPU has run out of memory") == 1
+@pytest.mark.parametrize("timing", ["atc", "awc"])
+def test_the_host_packs_a_batch_for_which_the_gpu_has_no_room(timing, monkeypatch, caplog):
+    expected, nodes = both(Crossover(), timing)
+    pack, errors = Scattered.pack, [torch.cuda.OutOfMemoryError("CUDA out of memory.")]
+
+    def fails_once(values):
+        if errors:
+            raise errors.pop()
+        return pack(values)
+
+    monkeypatch.setattr(Scattered, "pack", fails_once)
+    assert torch.equal(nodes.train(5), expected)
+    assert len([text for text in caplog.messages if "GPU has run out of memory" in text]) == 1
+    assert [e.ctx.values.device.spare_bytes(0) for e in nodes.sim.engines].count(0) == 1
 
 
 @pytest.mark.parametrize("timing", ["atc", "awc"])
@@ -258,14 +200,3 @@ def test_a_late_receiver_gets_its_rows_from_the_gpu_after_the_step(monkeypatch):
     assert torch.equal(
         found, trained(Nodes(CPU, *made, node_size=1, wire_dtype="int4"), late=False)
     )
-
-
-@pytest.mark.release
-@needs("torch", "2.2", "a weak reference to a storage")
-@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_a_batch_takes_at_most_24_bytes_a_value_of_scratch_memory(dtype):
-    """That is 400 MB for a whole batch, beside x̂ and the peer's values."""
-    quantizer, sample = Quantizer(WIDTHS["int4"], dtype, upload), sample_of(dtype)
-    with Allocations() as allocations:
-        first_difference(quantizer, sample, at_once)
-    assert 12 <= allocations.most / (ROW * sample.rows.count) <= 24 + 8

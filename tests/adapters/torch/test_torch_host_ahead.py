@@ -131,7 +131,7 @@ def test_a_prediction_that_does_not_fit_is_made_chunk_by_chunk(rank: Rank) -> No
         expected = Run().train()
         with mock.patch.object(Predictions, "_pack", of_one_chunk):
             found = (run := Run()).train()
-    assert run.engine.ctx.values.device.fallback.was_needed
+    assert run.engine.ctx.values.device._was_full
     assert torch.equal(found, expected)
 
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 import numpy as np
 import torch
 
+from gossip_hvd import messages
 from gossip_hvd.adapter.host_reduction import HostReduction
 from gossip_hvd.allreduce.stages import CopyingStages
 from gossip_hvd.buffer import device
@@ -43,10 +44,7 @@ from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.cuda import Streams
-from gossip_hvd.torch.core.device.host_fallback import HostFallback
 from gossip_hvd.torch.core.device.kernel_check import passes_for_gossip, runs_kernels
-from gossip_hvd.torch.core.device.modulo import Quantizer
-from gossip_hvd.torch.core.device.modulo_check import checked_quantizer, difference_on_sample
 from gossip_hvd.torch.core.device.tensor_memory import History, Part, TorchMemory, flat, whole
 from gossip_hvd.torch.core.device.top_k import DeviceTopK
 from gossip_hvd.torch.core.operations import compat
@@ -54,6 +52,7 @@ from gossip_hvd.torch.core.operations.backend import horovod, supports_device
 
 if TYPE_CHECKING:
     from gossip_hvd.torch.core.device.mixing import Mixer
+    from gossip_hvd.torch.core.device.modulo import Quantizer
 
 Result = TypeVar("Result")
 
@@ -141,9 +140,6 @@ class DeviceMemory(TorchMemory, Device):
         streams: of the GPU.
         node: the ranks that ``broadcast`` reaches; None if it must not be used.
         host: has the host library's collectives on all ranks, if they may be used.
-
-    Attributes:
-        fallback: runs what prepares or decodes messages, which may find the GPU full.
     """
 
     def __init__(
@@ -155,7 +151,7 @@ class DeviceMemory(TorchMemory, Device):
     ) -> None:
         self.streams, self._device, self._node = streams, streams.device, node
         self.can_broadcast = node is not None and supports_device(self._device)
-        self.fallback, self._host = HostFallback(self._device), host
+        self._host, self._was_full = host, False
         self._unsaved: list[Event] = []
         self._reduced_versions: list[int] | None = None
         self._quantizers: dict[tuple[Any, str], Quantizer | None] = {}
@@ -208,7 +204,7 @@ class DeviceMemory(TorchMemory, Device):
             return None
         from gossip_hvd.allreduce.gpu import GpuStages  # It imports Triton.
 
-        return self.fallback.run(lambda: GpuStages(buckets, masses, rms, self), lambda: None)
+        return self.unless_full(lambda: GpuStages(buckets, masses, rms, self), lambda: None)
 
     @property
     def has_collectives(self) -> bool:
@@ -222,7 +218,7 @@ class DeviceMemory(TorchMemory, Device):
         from gossip_hvd.allreduce.gpu_collectives import CollectiveStages  # It imports Triton.
 
         make = partial(CollectiveStages, stages, self._host.collectives)
-        return self.fallback.run(make, lambda: None)
+        return self.unless_full(make, lambda: None)
 
     def to_device(self, array: Array) -> torch.Tensor:
         """See ``allreduce.gpu.Gpu``."""
@@ -260,19 +256,34 @@ class DeviceMemory(TorchMemory, Device):
 
     def fetch(self, slot: str, chunks: Chunks, outs: Sequence[Array], *, late: bool) -> Event:
         """See ``Device.fetch``."""
-        return self._read(self._slot(slot, chunks), partial(self._download, outs=outs), late=late)
+        values = self._slot(slot, chunks)
+        pack = partial(self.unless_full, values.pack, values.pack_on_host)
+        return self._read(pack, partial(self._download, outs=outs), late=late)
 
-    def _read(self, values: Scattered, work: Callable[[torch.Tensor], Any], *, late: bool) -> Event:
+    def _read(
+        self, pack: Callable[[], torch.Tensor], work: Callable[[torch.Tensor], Any], *, late: bool
+    ) -> Event:
         """Queue work on a flat copy; if ``late``, the program waits only for that copy."""
         if not late or _in_background():
-            return self._queue(lambda: work(self._pack(values)))
-        snapshot = self._queue(lambda: self._share(self._pack(values)))
+            return self._queue(lambda: work(pack()))
+        snapshot = self._queue(lambda: self._share(pack()))
         self.streams.follow()
         return self.streams.aside(lambda: work(snapshot.take()))
 
-    def _pack(self, values: Scattered) -> torch.Tensor:
-        """Return a flat copy, which is on the host if the GPU has no room for it."""
-        return self.fallback.run(values.pack, values.pack_on_host)
+    def unless_full(self, work: Callable[[], Result], otherwise: Callable[[], Result]) -> Result:
+        """Return the result of ``work``, or that of ``otherwise`` if the GPU has no room for it."""
+        try:
+            return work()
+        except torch.cuda.OutOfMemoryError:
+            self._was_full = True
+        messages.warn(
+            "GPU out of memory",
+            "this rank's GPU has run out of memory while it prepared a message. The host has "
+            "taken over that work, and quantizes from now on, which gives the same results and is "
+            "slower. A smaller batch leaves room for it on the GPU.",
+            once=True,
+        )
+        return otherwise()  # Outside the handler, whose traceback keeps the attempt's tensors.
 
     def _share(self, tensor: torch.Tensor) -> torch.Tensor:
         """See ``Streams.share``; a tensor on the host needs nothing."""
@@ -280,19 +291,23 @@ class DeviceMemory(TorchMemory, Device):
 
     def quantizer(self, codec: Any, dtype: str) -> Quantizer | None:
         """See ``Device.quantizer``."""
-        if (key := (codec, dtype)) not in self._quantizers:
-            self._quantizers[key] = quantizer = self._checked_quantizer(codec, dtype)
-            if quantizer is not None:  # Only now, since the check must run on the GPU.
-                quantizer.fallback = self.fallback
-        return self._quantizers[key]
 
-    def _checked_quantizer(self, codec: Any, dtype: str) -> Any:
-        upload = _weakly(self._upload)
-        if isinstance(codec, Modulo) and dtype != "float64":
-            make = partial(Quantizer, codec, dtype, upload, _weakly(self.pinned))
-            about = f"{dtype} weights to {codec.bits} bits"
-            return checked_quantizer(make, difference_on_sample, about, self.aside)
-        return None
+        def make() -> Quantizer:
+            from gossip_hvd.torch.core.device.modulo import Quantizer  # It imports Triton.
+
+            memory = _weakly(self._upload), _weakly(self.pinned)
+            return cast(Quantizer, self.aside(lambda: Quantizer(codec, dtype, *memory)).wait())
+
+        def self_test() -> str:
+            from gossip_hvd.torch.core.device.modulo_check import first_difference, sample_of
+
+            return first_difference(make(), sample_of(dtype), self.aside)
+
+        if (key := (codec, dtype)) not in self._quantizers:
+            has_kernels = isinstance(codec, Modulo) and dtype != "float64"
+            works = has_kernels and passes_for_gossip((self._device, *key), self_test, "quantize")
+            self._quantizers[key] = make() if works else None
+        return self._quantizers[key]
 
     def read_rows(
         self,
@@ -306,8 +321,9 @@ class DeviceMemory(TorchMemory, Device):
     ) -> Event:
         """See ``Device.read_rows``."""
         if early is None:
-            return self._read(self._slot(slot, chunks, row), work, late=late)
-        return self.aside(lambda: work(self._in_rows(early(), [*map(size_of, chunks)], row)))
+            return self._read(self._slot(slot, chunks, row).pack, work, late=late)
+        sizes = [*map(size_of, chunks)]
+        return self.aside(lambda: work(self._in_rows(early().to(self._device), sizes, row)))
 
     def _in_rows(self, values: torch.Tensor, sizes: list[int], row: int) -> torch.Tensor:
         """Return a flat tensor whose parts of these sizes are filled to a multiple of ``row``."""
@@ -315,7 +331,7 @@ class DeviceMemory(TorchMemory, Device):
         if size == len(values):
             return values
         parts = [*zip(starts, torch.split(values, sizes), strict=True)]
-        return self._pack(Scattered(parts, size, values.dtype, values.device))
+        return Scattered(parts, size, values.dtype, values.device).pack()
 
     def aside(self, work: Callable[[], Any]) -> Event:
         """See ``Device.aside``."""
@@ -374,14 +390,14 @@ class DeviceMemory(TorchMemory, Device):
     def add(self, slot: str, chunks: Chunks, change: torch.Tensor, row: int = 1) -> Event:
         """See ``Device.add``."""
         mixer = self._mixer(chunks, slot, row)
-        return self._change(lambda: mixer.add(self._share(change).to(self._device)))
+        return self._change(lambda: mixer.add(self._share(change)))
 
     def spare_bytes(self, held: int) -> int:
         """See ``Device.spare_bytes``: half of what the program's peak and ``RESERVE`` leave free.
 
         The other half lets the peak grow, as it does with longer sequences.
         """
-        if setting("OFFLOAD") == "always" or self.fallback.was_needed:
+        if setting("OFFLOAD") == "always" or self._was_full:
             return 0
         weight = sample_weight_of(session.current()) if session.is_initialized() else None
         if weight and weight.step and not weight.has_computed_whole:

@@ -1,4 +1,4 @@
-"""Gossip's Triton kernels, with the bits of ``buffer/mixing.py``.
+"""Gossip's Triton kernels, with the bits of ``buffer/mixing.py`` and ``compression/modulo.c``.
 
 Dtypes are arguments and not constants. So the launches of the self-test compile all that a job will
 need, whichever wire it changes to: a first launch beside NCCL may deadlock.
@@ -6,10 +6,20 @@ need, whichever wire it changes to: a first launch beside NCCL may deadlock.
 
 from inspect import signature
 
+import numpy as np
 import triton
 import triton.language as tl
 
-from gossip_hvd.allreduce.kernel_codecs import load_floats, rounded, store_floats
+from gossip_hvd.allreduce.kernel_codecs import (
+    INFINITE,
+    bits_of,
+    load_floats,
+    magnitude,
+    rounded,
+    store_floats,
+    value_of,
+)
+from gossip_hvd.compression import half_precision, modulo
 
 DTYPES = "float32", "bfloat16", "float16", "float64"
 """A kernel is given a dtype as its index here."""
@@ -22,6 +32,10 @@ WEIGHTED, PREDICTED, DIFFERENCES, CHANGE, ADD = map(tl.constexpr, range(5))
 STRETCH = tl.constexpr(4096)
 """The most values in a row of the table of ``mix``."""
 
+ROW, QUARTER = tl.constexpr(modulo.ROW), tl.constexpr(modulo.ROW // 4)
+MAGIC, FINEST, TINY = (tl.constexpr(float(x)) for x in (modulo.MAGIC, modulo.FINEST, modulo.TINY))
+MARGIN = tl.constexpr(half_precision.MARGIN)
+
 VALUES, WARPS = 4096, 8
 """A program has so many values, and so many warps. No result depends on it."""
 
@@ -30,6 +44,11 @@ def launch(kernel, rows, width, *arguments):
     """Launch a kernel for so many rows of ``width`` values, on the current stream."""
     each = VALUES // width.value
     kernel[(-(-rows // each),)](rows, *arguments, each, num_warps=WARPS, enable_fp_fusion=False)
+
+
+def float_argument(number: float) -> int:
+    """Return the bits of a float64, as the kernels take it; Triton would round it to float32."""
+    return int(np.float64(number).view(np.int64))
 
 
 def _kernel(function):
@@ -77,7 +96,7 @@ def _store(address, index, x, mask, dtype, WIDE: tl.constexpr):
 
 @triton.jit
 def _float(bits, WIDE: tl.constexpr):
-    """Return the number with these bits of a float64; Triton would pass a float as float32."""
+    """Return the number of a ``float_argument``."""
     return bits.to(tl.int64).to(tl.float64, bitcast=True).to(WIDE)
 
 
@@ -138,3 +157,141 @@ def mix(
         _store(address, column, result, mask, own, WIDE)
     if (is_last != 0) & (tl.max((mask & (result - result != 0)).to(tl.int32)) != 0):
         tl.store(table, 0x7FF0 << 48)
+
+
+# Modulo quantization. A row is shaped as its four quarters, which share the bytes of a message. ---
+
+
+@triton.jit
+def _these_rows(rows, ROWS: tl.constexpr):
+    """Return the numbers of a program's rows, which of them exist, and the place of each value."""
+    row = tl.program_id(0).to(tl.int64) * ROWS + tl.arange(0, ROWS)[:, None, None]
+    quarter = tl.arange(0, 4)[None, :, None]
+    return row, row < rows, quarter * QUARTER + tl.arange(0, QUARTER)[None, None, :]
+
+
+@triton.jit
+def _row_max(x):
+    return tl.max(tl.max(x, 1, keep_dims=True), 2, keep_dims=True)
+
+
+@triton.jit
+def _points(x, step, offset):
+    """Return the bits of κ + 1.5 · 2²³ for the nearest points."""
+    return bits_of((x * tl.div_rn(1.0, step) - offset) + MAGIC)
+
+
+@triton.jit
+def _values(points, step, offset):
+    """Return the points themselves, but 0 for the nearest to it."""
+    values = ((value_of(points) - MAGIC) + offset) * step
+    return tl.where(points == bits_of(-offset + MAGIC), 0.0, values)
+
+
+@triton.jit
+def _store_sums(out, row, exists, points, factors):
+    """Write the sum behind each row's hash, modulo 2⁶⁴."""
+    products = points.to(tl.uint32, bitcast=True).to(tl.uint64) * factors.to(tl.uint64)
+    sums = tl.sum(tl.sum(products, 1, True), 2, True)
+    tl.store(out.to(tl.pointer_type(tl.uint64)) + row, sums, exists)
+
+
+@triton.jit
+def _quarter(points, place, number):
+    return tl.sum(tl.where(place // QUARTER == number, points, 0), 1, True)
+
+
+@_kernel
+def encode(
+    rows, values, dtype, distances, factors, own, out, key, reach: tl.int64,
+    BITS: tl.constexpr, ROWS: tl.constexpr,
+):  # fmt: skip
+    """Quantize whole rows.
+
+    ``own`` gets x̂ and then the steps. ``out`` gets the rows' sums, their steps, and their residues.
+    """
+    row, exists, place = _these_rows(rows, ROWS)
+    count, offset = rows.to(tl.int64), key.to(tl.float32) * 0.00390625
+    x = _load(values, row * ROW + place, exists, dtype, tl.float32)
+    largest = _row_max(magnitude(x))
+    step = tl.div_rn(tl.load(distances + row, exists, 0.0), _float(reach, tl.float32))
+    finest = value_of(largest) * FINEST
+    step = tl.where(finest > step, finest, step)
+    step = tl.where(step > TINY, step, TINY)
+    step = value_of(tl.where(largest < INFINITE, bits_of(step), INFINITE))
+    points = _points(x, step, offset)
+    sent = tl.where(bits_of(step) < INFINITE, _values(points, step, offset), x)
+    tl.store(own + row * ROW + place, sent, exists)
+    tl.store(own + count * ROW + row, step, exists)
+    _store_sums(out, row, exists, points, tl.load(factors + place))
+    tl.store((out + 8 * count).to(tl.pointer_type(tl.float32)) + row, step, exists)
+    if BITS == 4:
+        high = tl.where(place < QUARTER, _quarter(points, place, 2), _quarter(points, place, 3))
+        points = points & 15 | high << 4
+    if BITS == 6:
+        points = points & 63 | (_quarter(points, place, 3) >> place // QUARTER * 2) << 6
+    width: tl.constexpr = ROW * BITS // 8
+    tl.store(out + 12 * count + row * width + place, points.to(tl.uint8), exists & (place < width))
+
+
+@_kernel
+def decode(rows, message, factors, own, theirs, out, key, BITS: tl.constexpr, ROWS: tl.constexpr):
+    """Read a message that has the steps of whole rows, and then their residues.
+
+    ``theirs`` is written like ``own``. ``out`` gets the rows' sums, and their distances in steps.
+    """
+    row, exists, place = _these_rows(rows, ROWS)
+    count, offset = rows.to(tl.int64), key.to(tl.float32) * 0.00390625
+    step = tl.load(message.to(tl.pointer_type(tl.float32)) + row, exists, 1.0)
+    width: tl.constexpr = ROW * BITS // 8
+    residues = message + 4 * count + row * width
+    low = tl.load(residues + place % width, exists, 0).to(tl.int32)
+    if BITS == 4:
+        low = low >> place // width * 4
+    if BITS == 6:
+        pairs = tl.where(place < width, (low >> 6) << place // QUARTER * 2, 0)
+        low = tl.where(place < width, low, tl.sum(pairs, 1, True))
+    points = _points(tl.load(own + row * ROW + place, exists, 0.0), step, offset)
+    nearest = ((low - points) << 32 - BITS) >> 32 - BITS  # The highest bit is a sign.
+    points += nearest
+    tl.store(theirs + row * ROW + place, _values(points, step, offset), exists)
+    tl.store(theirs + count * ROW + row, step, exists)
+    _store_sums(out, row, exists, points, tl.load(factors + place))
+    tl.store(out + 8 * count + row, _row_max(tl.abs(nearest)).to(tl.uint8), exists)
+
+
+@triton.jit
+def _for_mixing(x, step, least, magic):
+    """See ``compression/half_precision.py``."""
+    margin = tl.where(magnitude(step) < INFINITE, step, 0.0) * MARGIN
+    exponent = bits_of(value_of(magnitude(x)) + margin) & INFINITE
+    once = value_of(tl.maximum(exponent, bits_of(least))) * magic
+    twice = once + once
+    return tl.where(bits_of(twice) < INFINITE, (((x + once) - once) + twice) - twice, x)
+
+
+@_kernel
+def difference(
+    rows, own, theirs, change, places, again, distances, has_again, weight: tl.int64, is_first,
+    least: tl.int64, magic: tl.int64, ROWS: tl.constexpr,
+):  # fmt: skip
+    """Add one peer's w (r − x̂) to ``change``, which is ``theirs`` for the first peer.
+
+    If some rows have come again in full, ``places`` has each row's index in ``again`` or −1, and
+    ``distances`` gets theirs. ``least`` and ``magic`` are a ``Precision``, or 0 for float32.
+    """
+    row, exists, place = _these_rows(rows, ROWS)
+    index, steps = row * ROW + place, rows.to(tl.int64) * ROW + row
+    s, r = tl.load(own + index, exists, 0.0), tl.load(theirs + index, exists, 0.0)
+    if has_again != 0:
+        at = tl.load(places + row, exists, -1).to(tl.int64)
+        r = tl.where(at < 0, r, tl.load(again + at * ROW + place, at >= 0, 0.0))
+        tl.store(distances + at, value_of(_row_max(magnitude(r - s))), at >= 0)
+    if magic != 0:
+        smallest, factor = _float(least, tl.float32), _float(magic, tl.float32)
+        s = _for_mixing(s, tl.load(own + steps, exists, 0.0), smallest, factor)
+        r = _for_mixing(r, tl.load(theirs + steps, exists, 0.0), smallest, factor)
+    term = _apart(r, s) * _float(weight, tl.float32)
+    if is_first == 0:
+        term = tl.load(change + index, exists, 0.0) + term
+    tl.store(change + index, term, exists)

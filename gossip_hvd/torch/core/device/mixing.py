@@ -65,7 +65,8 @@ class Mixer:
         weights = [weight for weight, _ in terms]
         halves = self._dtype == "float32" and weights == [0.5]
         for i, (weight, values) in enumerate(terms):
-            how = _bits(weight), _bits(1.0 - sum(weights)), halves, i == 0, i == len(terms) - 1
+            factors = map(kernels.float_argument, (weight, 1.0 - sum(weights)))
+            how = *factors, halves, i == 0, i == len(terms) - 1
             arrays = [table if sent is None else sent, self._upload(values), total]
             self._launch(table, arrays, form, name_of(values[0].dtype), *how)
             del arrays  # before the next peer's values are allocated
@@ -96,10 +97,6 @@ class Mixer:
         rows = whole.repeat(counts, 0) + before[:, None] * np.array([itemsize, 1, -1])
         rows[:, 2] = np.minimum(rows[:, 2], most)
         return self._upload([np.append(np.int64(0), rows)])
-
-
-def _bits(number: float) -> int:
-    return int(np.float64(number).view(np.int64))
 
 
 def _verdict(table: torch.Tensor) -> torch.Tensor:

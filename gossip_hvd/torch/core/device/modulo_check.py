@@ -1,29 +1,24 @@
 """Compares a GPU's quantization with the host's, before a rank relies on it.
 
-Nodes decode each other's messages only if they round alike, and a device or a version of PyTorch
-might round otherwise, or lack an operation.
+Nodes decode each other's messages only if they round alike, and a device or a version of Triton
+might round otherwise.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 import torch
 
-from gossip_hvd import messages
-from gossip_hvd.buffer.device import Event
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, difference, dtype_of
 from gossip_hvd.compression.codec import Side
 from gossip_hvd.compression.modulo import HEAD, Modulo
 from gossip_hvd.compression.relative import completed
 from gossip_hvd.compression.rows import ROW, Rows
+from gossip_hvd.torch.core.device.mixing_check import Queue
 from gossip_hvd.torch.core.device.modulo import Quantizer
-
-Queue = Callable[[Callable[[], Any]], Event]
-"""Queues work on a stream of the GPU."""
 
 
 class Sample(NamedTuple):
@@ -42,36 +37,6 @@ class Sample(NamedTuple):
     distances: Array
     key: int = 77
     weight: float = 0.5
-
-
-def checked_quantizer(
-    make: Callable[[], Any], compare: Callable[[Any, Queue], str], about: str, queue: Queue
-) -> Any:
-    """Return a codec for a GPU; None, after a warning, unless it has the host's results.
-
-    Args:
-        make: makes it on the GPU.
-        compare: says which of its results differs from the host's; empty if none does.
-        about: says what it quantizes, for the warning.
-        queue: for all its work.
-    """
-    try:
-        quantizer = queue(make).wait()
-        if not (fault := compare(quantizer, queue)):
-            return quantizer
-    except RuntimeError as error:
-        fault = f"an operation has failed ({f'{error}'.splitlines()[0]})"
-    messages.warn(
-        "GPU cannot quantize",
-        f"this rank's GPU cannot quantize {about} as the host does: {fault}. The host quantizes "
-        "them instead, which gives the right results and is slower.",
-    )
-    return None
-
-
-def difference_on_sample(quantizer: Quantizer, queue: Queue) -> str:
-    """Return ``first_difference`` for the usual sample."""
-    return first_difference(quantizer, sample_of(quantizer.dtype), queue)
 
 
 def sample_of(dtype: str) -> Sample:
@@ -100,28 +65,28 @@ def first_difference(quantizer: Quantizer, sample: Sample, queue: Queue) -> str:
     encoded = queue(lambda: batch.encode(quantizer.upload([padded.ravel()]), known[0])).wait()
     batch.write(encoded, [written[2]])
     if _readable(written[2], rows, codec) != _readable(written[0], rows, codec):
-        return "its message differs"
+        return "the message"
     if not _are_equal(batch.values_in(queue(lambda: batch.own_rows(None)).wait(), None), own):
-        return "its quantized values differ"
+        return "the quantized values"
 
     distances, received = np.empty(rows.count, np.float32), batch.received([written[1]])
     codec.measure(written[1], Side(key, 0, own, distances, rows=rows))
     found = batch.distances(queue(lambda: batch.decode(received)).wait(), received)
     if not _are_equal(found, distances):
-        return "it decodes other rows"
+        return "the decoded rows"
 
     unread = np.isinf(distances)
-    term = weight, received, np.flatnonzero(unread), theirs[rows.spread(unread)]
+    term = weight, np.flatnonzero(unread), theirs[rows.spread(unread)]
     (of_unread,) = queue(lambda: batch.difference([term])).wait()
     if isinstance(of_unread, torch.Tensor):
         found[unread] = of_unread.numpy().view(np.float32)
     if not _are_equal(found, completed(distances, theirs, own, rows)):
-        return "its distances differ"
+        return "the distances"
     own, theirs = (codec.for_mixing(sent[i], written[i], rows, quantizer.dtype) for i in range(2))
     with np.errstate(invalid="ignore", over="ignore"):
         difference(own, [theirs], [weight], out=(change := np.empty_like(own)))
     is_equal = _are_equal(batch.values_in(queue(batch.copy_change).wait(), None), change)
-    return "" if is_equal else "its mixed values differ"
+    return "" if is_equal else "the mixed values"
 
 
 def _readable(message: Bytes, rows: Rows, codec: Modulo) -> list[bytes]:

@@ -262,7 +262,7 @@ class ReadyGradients:
     def packed(self, chunks: Sequence[Chunk]) -> torch.Tensor:
         """See ``DeviceSource``. If the GPU has no room for the batch, the host collects it."""
         assert self._device is not None
-        return self._device.fallback.run(
+        return self._device.unless_full(
             lambda: self._pack(chunks),
             lambda: torch.cat([self._pack([chunk]).cpu() for chunk in chunks]),
         )
