@@ -32,6 +32,9 @@ Chunks = Sequence[Chunk]
 Terms = Sequence[tuple[float, Sequence[Array]]]
 """For each peer, its weight wⱼ and its values rⱼ of every chunk of a batch."""
 
+Sent = Sequence[Any]
+"""What was sent of each chunk of a batch: an array, or a tensor that ``fetch`` has kept."""
+
 
 class Timestamp(Protocol):
     """A moment on a GPU's clock, as a CUDA event has it."""
@@ -175,14 +178,25 @@ class Device(ABC):
         """Allocate host memory that the GPU can read and write while the host goes on."""
 
     @abstractmethod
-    def fetch(self, slot: str, chunks: Chunks, outs: Sequence[Array], *, late: bool) -> Event:
+    def fetch(
+        self,
+        slot: str,
+        chunks: Chunks,
+        outs: Sequence[Array],
+        *,
+        late: bool,
+        kept: list[Any] | None = None,
+    ) -> Event:
         """Copy x to the host, rounded to the dtype of ``outs``; if ``late``, from a snapshot.
 
         The result is the peak of x if that dtype is float16, which may overflow; otherwise 0.
+        ``kept`` gets a tensor on the GPU with the values of each of ``outs``, if they fit there.
         """
 
     @abstractmethod
-    def fetch_early(self, values: Callable[[], Any], outs: Sequence[Array]) -> Event:
+    def fetch_early(
+        self, values: Callable[[], Any], outs: Sequence[Array], kept: list[Any] | None = None
+    ) -> Event:
         """Like ``fetch``, for a flat tensor that ``values`` computes beside backward."""
 
     @abstractmethod
@@ -198,16 +212,14 @@ class Device(ABC):
         """Return whether ``mix``, ``difference`` and ``add`` work, with the bits of the host."""
 
     @abstractmethod
-    def mix(
-        self, slot: str, chunks: Chunks, sent: Sequence[Array], terms: Terms, *, predicted: bool
-    ) -> Event:
+    def mix(self, slot: str, chunks: Chunks, sent: Sent, terms: Terms, *, predicted: bool) -> Event:
         """Compute ``x ← x + Σⱼ wⱼ (rⱼ − sent)`` and a verdict; an empty ``sent`` stands for x.
 
         Where ``sent`` was ``predicted`` and equals x, the bits are those for an empty one.
         """
 
     @abstractmethod
-    def difference(self, chunks: Chunks, sent: Sequence[Array], terms: Terms) -> Event:
+    def difference(self, chunks: Chunks, sent: Sent, terms: Terms) -> Event:
         """Compute ``Σⱼ wⱼ (rⱼ − sent)`` beside the program; return it and a verdict."""
 
     @abstractmethod

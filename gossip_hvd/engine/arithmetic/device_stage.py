@@ -6,6 +6,9 @@
     quantized  encode ─► send, receive ─► decode ─► difference      the same times; add in the step
     sparse     select, encode ─► send, receive ─► decode, apply     only messages leave the GPU
 
+The GPU keeps ŷ, a snapshot or rounded values until they are mixed, so that only messages cross
+PCIe. Without room for them, they are copied back from the message.
+
 Only messages leave the GPU in a quantized round too (``device_coder.py``), if it has room for the
 values that it must keep. Otherwise the host quantizes, with the same results.
 
@@ -24,7 +27,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from gossip_hvd.buffer.device import Collector, Device, Event, Terms, batches
+from gossip_hvd.buffer.device import Collector, Device, Event, Sent, Terms, batches
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of
@@ -81,7 +84,8 @@ class DeviceStage(ChunkApplier):
         self._linear = linear and len(spec.plan.stages) == 1
         self._order = {state: i for i, state in enumerate(states)}
         self._batches = [*_batches([*filter(self._applies, states)])]
-        self._quantized = self._quantized_on_device()
+        self._keeping, self._quantized = self._kept_on_device()
+        self._kept: dict[ChunkState, Any] = {}
         self._coder = DeviceCoder(outbox)
         if self._quantized:
             coders["relative"] = self._coder
@@ -90,19 +94,27 @@ class DeviceStage(ChunkApplier):
         self._due: deque[Batch] = deque()
         self._differences: dict[Key, Event] = {}
 
-    def _quantized_on_device(self) -> set[ChunkState]:
-        """Return the chunks that the GPU can quantize; none unless it has room for all."""
-        batches = [batch for batch in self._batches if batch[0].format.kind == "relative"]
-        copies = sum((1 + len(s.sources)) * s.format.seen for batch in batches for s in batch)
-        flights = len(self._spec.ctx.buffers)
-        if not (batches and self._values.reserve_on_device(flights * copies)):
-            return set()
-        return {
-            state
-            for batch in batches
-            if self._device.quantizer(batch[0].format.codec, batch[0].format.place.dtype)
-            for state in batch
+    def _kept_on_device(self) -> tuple[set[ChunkState], set[ChunkState]]:
+        """Return the chunks whose sent floats the GPU keeps, and those that it quantizes.
+
+        It needs room for all of a kind; the quantized ones have priority.
+        """
+        states, flights = [s for batch in self._batches for s in batch], len(self._spec.ctx.buffers)
+        floats = [s for s in states if s.format.kind == "array" and self._has_copy(s)]
+        coded = [s for s in states if s.format.kind == "relative"]
+        needed = flights * sum((1 + len(s.sources)) * s.format.seen for s in coded)
+        more, reserve = flights * sum(s.format.seen for s in floats), self._values.reserve_on_device
+        keeps = bool(floats) and reserve(needed + more)
+        if not (keeps or (coded and reserve(needed))):
+            return set(), set()
+        quantized = {
+            s for s in coded if self._device.quantizer(s.format.codec, s.format.place.dtype)
         }
+        return set(floats if keeps else ()), quantized
+
+    def _has_copy(self, state: ChunkState) -> bool:
+        """Return whether mixing needs what was sent, since the present values may differ."""
+        return self._spec.late or state.format.rounded
 
     @property
     def busy(self) -> bool:
@@ -149,7 +161,7 @@ class DeviceStage(ChunkApplier):
             form = state.format
             outgoing = self._outbox.arena.place(state.key, form.copied)[: form.copied]
             copy, self.messages[state.key] = form.parts(outgoing)
-            if self._spec.late or form.rounded:
+            if self._has_copy(state):
                 state.copy, state.outgoing = copy, outgoing
             copies.append(copy)
         messages = [self.messages[state.key] for state in batch]
@@ -160,11 +172,21 @@ class DeviceStage(ChunkApplier):
             return self._coder.encode(batch, messages, early)
         for state, copy, message in zip(batch, copies, messages, strict=True):
             self._coders[state.format.kind].take(state, copy, message)
+        kept: list[Any] | None = [] if self._keeping.issuperset(batch) else None
         if early is None:
-            event = self._device.fetch(first.slot, places, copies, late=self._outbox.late)
+            event = self._device.fetch(
+                first.slot, places, copies, late=self._outbox.late, kept=kept
+            )
         else:
-            event = self._device.fetch_early(early, copies)
-        return event.then(partial(self._require_range, batch, copies))
+            event = self._device.fetch_early(early, copies, kept)
+
+        def fetched(peak: Any) -> None:
+            if kept:
+                self._kept.update(zip(batch, kept, strict=True))
+                kept.clear()  # The event outlives the mixing.
+            self._require_range(batch, copies, peak)
+
+        return event.then(fetched)
 
     def _weights_ahead(self, batch: Batch) -> Callable[[], Any]:
         """Start to compute what ``drift_correction`` sends; return the function that takes it."""
@@ -224,7 +246,9 @@ class DeviceStage(ChunkApplier):
     def applied(self) -> Iterator[ChunkState]:
         """Let the GPU apply the batches that are complete; yield their chunks."""
         while self._due and self._apply_batch(self._due[0]):
-            yield from self._due.popleft()
+            for chunk in self._due.popleft():
+                self._kept.pop(chunk, None)  # if the host has mixed it, or nobody
+                yield chunk
 
     def _applies(self, chunk: ChunkState) -> bool:
         """Return whether the GPU applies this chunk. A variance must not fall below zero."""
@@ -304,11 +328,11 @@ class DeviceStage(ChunkApplier):
         event = self._device.difference(_places(batch), *self._terms(batch))
         return self._differences.setdefault(batch[0].key, event)
 
-    def _terms(self, batch: Batch) -> tuple[list[Array], Terms]:
+    def _terms(self, batch: Batch) -> tuple[Sent, Terms]:
         """Return the copies that were sent, if any are kept, and what each peer has sent."""
         by_peer = zip(*map(self._read, batch), strict=True)
         terms = [(each[0][0].weight, [values for _, values in each]) for each in by_peer]
-        return [chunk.sent for chunk in batch if chunk.sent is not None], terms
+        return [self._kept.pop(one, one.sent) for one in batch if one.sent is not None], terms
 
     def _require_finite(self, batch: Batch, verdict: Any) -> None:
         if math.isfinite(float(verdict)) or policy_of(self._nan_policy, batch[0].slot) != "raise":

@@ -15,7 +15,7 @@ from unittest import mock
 import numpy as np
 import pytest
 import torch
-from gpu.stand_in import a_card, device_runs
+from gpu.stand_in import a_card, device_runs, offloading
 from installed import needs
 from launch import launch
 from rows import CASES, ROWS, SLOTS, cases_on
@@ -218,6 +218,28 @@ def test_every_wire_and_dtype(how: dict[str, Any], timing: str) -> None:
         assert_as_on_the_cpu(Gossip("ring"), timing, **how)
 
 
+@needs("triton", "3.6", "a kernel")
+@pytest.mark.parametrize(("timing", "wire"), [("awc", None), ("atc", "bfloat16")])
+@pytest.mark.parametrize("has_room", [True, False])
+def test_what_was_sent_stays_on_a_gpu_with_room(timing: str, wire: Any, has_room: bool) -> None:
+    how = {"node_size": 1, "wire_dtype": wire}
+    on_cpu = Nodes(CPU, Crossover(), timing, **how)
+    with a_card() as device:
+        nodes = Nodes(device, Crossover(), timing, **how)
+    assert torch.equal(nodes.train(2), on_cpu.train(2))
+    joined, kept = DeviceMemory._joined, []
+
+    def noting(memory: DeviceMemory, sent: Any) -> torch.Tensor:
+        kept.extend(weakref.ref(one) for one in sent if torch.is_tensor(one))
+        assert {*map(torch.is_tensor, sent)} == {has_room}
+        return joined(memory, sent)
+
+    with offloading(not has_room), mock.patch.object(DeviceMemory, "_joined", noting):
+        assert torch.equal(nodes.train(2), on_cpu.train(2))
+    assert bool(kept) == has_room
+    assert not any(one() is not None for one in kept)
+
+
 def test_stale_rounds() -> None:
     with device_runs(*MIXES["awc"]):
         assert_as_on_the_cpu(Crossover(), "awc", staleness=1)
@@ -306,7 +328,8 @@ def test_scratch_memory_is_bounded_by_a_batch(
     method: Method, timing: str, how: dict[str, Any], per_value: int, monkeypatch: Any
 ) -> None:
     monkeypatch.setattr(devices, "BATCH", 1 << 14)
-    monkeypatch.setitem(globals(), "SIZES", (3, 1 << 19, 5))
+    monkeypatch.setitem(globals(), "SIZES", (3, 16, 1 << 18, 17_000, 5))
+    monkeypatch.setenv("GOSSIP_HVD_OFFLOAD", "auto" if method.needs.shared else "always")
     with a_card() as device:
         nodes = Nodes(device, method, timing, node_size=1, largest=1 << 13, **how)
     nodes.train(2)

@@ -30,7 +30,7 @@ CASES = [
 ]
 PROGRAM = ROOT / "tests" / "gpu" / "counts.py"
 
-COPIED = {"default": (1, 2)}
+COPIED = {"default": (1, 1)}
 """Shards that go to the host, and that come back."""
 
 QUANTIZED = {"int8": 2.5, "int4": 1.3}

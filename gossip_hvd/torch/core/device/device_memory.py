@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from itertools import groupby
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import numpy as np
@@ -25,6 +26,7 @@ from gossip_hvd.buffer.device import (
     Chunks,
     Device,
     Event,
+    Sent,
     Stopwatch,
     Terms,
     batches,
@@ -254,11 +256,19 @@ class DeviceMemory(TorchMemory, Device):
         self._pinned[id(array)] = array
         return array
 
-    def fetch(self, slot: str, chunks: Chunks, outs: Sequence[Array], *, late: bool) -> Event:
+    def fetch(
+        self,
+        slot: str,
+        chunks: Chunks,
+        outs: Sequence[Array],
+        *,
+        late: bool,
+        kept: list[Any] | None = None,
+    ) -> Event:
         """See ``Device.fetch``."""
         values = self._slot(slot, chunks)
         pack = partial(self.unless_full, values.pack, values.pack_on_host)
-        return self._read(pack, partial(self._download, outs=outs), late=late)
+        return self._read(pack, partial(self._download, outs=outs, kept=kept), late=late)
 
     def _read(
         self, pack: Callable[[], torch.Tensor], work: Callable[[torch.Tensor], Any], *, late: bool
@@ -343,9 +353,11 @@ class DeviceMemory(TorchMemory, Device):
         self.follow()
         return lambda: self._share(called.take())
 
-    def fetch_early(self, values: Callable[[], Any], outs: Sequence[Array]) -> Event:
+    def fetch_early(
+        self, values: Callable[[], Any], outs: Sequence[Array], kept: list[Any] | None = None
+    ) -> Event:
         """See ``Device.fetch_early``."""
-        return self.streams.aside(lambda: self._download(values(), outs))
+        return self.streams.aside(lambda: self._download(values(), outs, kept))
 
     def store(self, slot: str, chunks: Chunks, values: Sequence[Array]) -> None:
         """See ``Device.store``."""
@@ -374,18 +386,16 @@ class DeviceMemory(TorchMemory, Device):
         parts = self._slot(slot, chunks, row).parts if slot else ()
         return Mixer(chunks[0].dtype, self._upload, parts)
 
-    def mix(
-        self, slot: str, chunks: Chunks, sent: Sequence[Array], terms: Terms, *, predicted: bool
-    ) -> Event:
+    def mix(self, slot: str, chunks: Chunks, sent: Sent, terms: Terms, *, predicted: bool) -> Event:
         """See ``Device.mix``."""
         mixer = self._mixer(chunks, slot)
         return self._change(
-            lambda: mixer.mix(self._upload(sent) if sent else None, terms, predicted=predicted)
+            lambda: mixer.mix(self._joined(sent) if sent else None, terms, predicted=predicted)
         )
 
-    def difference(self, chunks: Chunks, sent: Sequence[Array], terms: Terms) -> Event:
+    def difference(self, chunks: Chunks, sent: Sent, terms: Terms) -> Event:
         """See ``Device.difference``."""
-        return self.aside(lambda: self._mixer(chunks).difference(self._upload(sent), terms))
+        return self.aside(lambda: self._mixer(chunks).difference(self._joined(sent), terms))
 
     def add(self, slot: str, chunks: Chunks, change: torch.Tensor, row: int = 1) -> Event:
         """See ``Device.add``."""
@@ -543,10 +553,22 @@ class DeviceMemory(TorchMemory, Device):
             found[where].copy_(host, non_blocking=True)
         return found.view(getattr(torch, name_of(arrays[0].dtype)))
 
-    def _download(self, x: torch.Tensor, outs: Sequence[Array]) -> torch.Tensor | float:
-        """Start to copy a flat tensor to these arrays; returns what ``Device.fetch`` does."""
+    def _joined(self, sent: Sent) -> torch.Tensor:
+        """Return what was sent as one tensor; only what the GPU has not kept is copied to it."""
+        parts = list[torch.Tensor]()
+        for is_kept, run in groupby(sent, torch.is_tensor):
+            values = [*run]
+            parts += map(self._share, values) if is_kept else [self._upload(values)]
+        return torch.cat(parts) if parts[1:] else parts[0]
+
+    def _download(
+        self, x: torch.Tensor, outs: Sequence[Array], kept: list[Any] | None = None
+    ) -> torch.Tensor | float:
+        """Start to copy a flat tensor to these arrays; see ``Device.fetch``."""
         dtype = getattr(torch, name_of(outs[0].dtype))
         data = x.to(dtype).view(torch.uint8)
+        if kept is not None and x.device == self._device:
+            kept += torch.split(data.view(dtype), [out.size for out in outs])
         for where, host in self._runs(outs):
             host.copy_(data[where], non_blocking=True)
         return _peak(x) if dtype == torch.float16 != x.dtype else 0.0
