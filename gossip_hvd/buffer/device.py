@@ -216,6 +216,7 @@ class Device(ABC):
         """Compute ``x ← x + Σⱼ wⱼ (rⱼ − sent)`` and a verdict; an empty ``sent`` stands for x.
 
         Where ``sent`` was ``predicted`` and equals x, the bits are those for an empty one.
+        Here and in ``add``, a variance stays at zero or above.
         """
 
     @abstractmethod

@@ -49,7 +49,13 @@ def interpret_gossip() -> None:
 
     kernels.VALUES = 1 << 15
     for kernel in gossip_kernels():
-        kernel.run = partial(_run, kernel, lambda name: None)
+        kernel.run = partial(_run_rows, kernel)
+
+
+def _run_rows(kernel: Any, rows: int, *given: Any, **how: Any) -> None:
+    """The interpreter also computes rows that are masked, so a program gets few of them."""
+    *others, each = given
+    _run(kernel, lambda name: None, rows, *others, min(each, 1 << (rows - 1).bit_length()), **how)
 
 
 def gossip_kernels() -> list[Any]:

@@ -251,10 +251,12 @@ class DeviceStage(ChunkApplier):
                 yield chunk
 
     def _applies(self, chunk: ChunkState) -> bool:
-        """Return whether the GPU applies this chunk. A variance must not fall below zero."""
+        """Return whether the GPU applies this chunk."""
         if self._stage.sparse:
             return self._stage is self._spec.plan.stages[-1]
-        simple = chunk.slot != VARIANCE and policy_of(self._nan_policy, chunk.slot) != "skip"
+        # The GPU keeps a variance at zero or above, as ``History.apply`` does, and no more.
+        is_special = chunk.slot == VARIANCE and (self._spec.standard or chunk.format.encoded)
+        simple = not is_special and policy_of(self._nan_policy, chunk.slot) != "skip"
         is_linear = self._linear and simple and bool(chunk.sources)
         return is_linear and self._device.can_mix(chunk.format.place.dtype)
 

@@ -306,8 +306,10 @@ class StageRun:
 
     def _buffer_sizes(self) -> tuple[dict[Key, int], dict[Key, int]]:
         """Return each chunk's bytes to receive into, and to copy to if it is not sent in place."""
-        incoming, outgoing, spec = {}, {}, self._spec
-        for state in self.states:
+        incoming, outgoing, spec, states = {}, {}, self._spec, self.states
+        if spec.ctx.values.device is not None:  # A batch has one slot, and is to be one copy.
+            states = sorted(states, key=lambda state: state.slot)
+        for state in states:
             form = state.format
             if state.sources:
                 change = form.change if self._precomputes and not state.fused else 0

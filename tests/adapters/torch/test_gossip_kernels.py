@@ -20,8 +20,9 @@ from gossip_hvd.buffer.device import Event
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.compression.rows import ROW, Rows
-from gossip_hvd.methods import Crossover
+from gossip_hvd.methods import Crossover, GossipGraD
 from gossip_hvd.methods.drift_correction import DriftCorrection
+from gossip_hvd.methods.plan import VARIANCE
 from gossip_hvd.torch.core.device import kernel_check
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
 
@@ -65,6 +66,21 @@ def test_any_tensors_are_mixed_as_by_the_c_loops(form, dtype, wire, weights, siz
     assert not sample.differs(upload, at_once)
 
 
+@pytest.mark.parametrize(("timing", "wire"), [("atc", "bfloat16"), ("awc", None)])
+def test_the_kernel_keeps_a_variance_at_zero_or_above(timing, wire, monkeypatch):
+    def trained(nodes):
+        for slots in nodes.slots:
+            slots[VARIANCE][1] -= 100
+        return nodes.train(1)
+
+    made, how = (GossipGraD().fitted("Adam"), timing), {"node_size": 1, "wire_dtype": wire}
+    expected = trained(Nodes(CPU, *made, **how))
+    monkeypatch.setattr(DeviceMemory, "write", None)  # The host mixes nothing.
+    with a_card() as device:
+        assert torch.equal(trained(Nodes(device, *made, **how)), expected)
+    assert expected.min() == 0
+
+
 def quantized_difference(wire, dtype, sample=None):
     quantizer = modulo.Quantizer(WIDTHS[wire], dtype, upload)
     return modulo_check.first_difference(
@@ -73,7 +89,7 @@ def quantized_difference(wire, dtype, sample=None):
 
 
 @pytest.mark.parametrize("wire", WIDTHS)
-@settings(max_examples=20, deadline=None, derandomize=True)
+@settings(max_examples=12, deadline=None, derandomize=True)
 @given(
     dtype=st.sampled_from(DTYPES),
     parts=st.lists(st.integers(1, 3 * ROW // 16).map(lambda n: 16 * n), min_size=1, max_size=4),
@@ -200,7 +216,7 @@ def test_one_kernel_mixes_in_every_form_and_rounds_as_c_does(wide, built):
     assert_exact(built, 1)
 
 
-@pytest.mark.parametrize(("arch", "wire"), builds(WIDTHS, (80, "int6"), (90, "int4")))
+@pytest.mark.parametrize(("arch", "wire"), builds(WIDTHS, (90, "int4")))
 def test_three_kernels_quantize_every_dtype_and_round_as_c_does(wire, built):
     for dtype, count, key in ("float32", 1, 1), ("bfloat16", 16, 0), ("float16", 3, 77):
         batch = modulo.Quantizer(WIDTHS[wire], dtype, upload).batch(key, [Rows(count * ROW)])

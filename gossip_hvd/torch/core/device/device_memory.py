@@ -42,7 +42,7 @@ from gossip_hvd.engine.arithmetic.device_stage import runs_on_device
 from gossip_hvd.job import session
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.methods import Method
-from gossip_hvd.methods.plan import GRADIENTS
+from gossip_hvd.methods.plan import GRADIENTS, VARIANCE
 from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.cuda import Streams
@@ -384,7 +384,7 @@ class DeviceMemory(TorchMemory, Device):
         from gossip_hvd.torch.core.device.mixing import Mixer  # It imports Triton.
 
         parts = self._slot(slot, chunks, row).parts if slot else ()
-        return Mixer(chunks[0].dtype, self._upload, parts)
+        return Mixer(chunks[0].dtype, self._upload, parts, clamps=slot == VARIANCE)
 
     def mix(self, slot: str, chunks: Chunks, sent: Sent, terms: Terms, *, predicted: bool) -> Event:
         """See ``Device.mix``."""

@@ -5,6 +5,7 @@ need, whichever wire it changes to: a first launch beside NCCL may deadlock.
 """
 
 from inspect import signature
+from typing import Any
 
 import numpy as np
 import triton
@@ -40,7 +41,7 @@ VALUES, WARPS = 4096, 8
 """A program has so many values, and so many warps. No result depends on it."""
 
 
-def launch(kernel, rows, width, *arguments):
+def launch(kernel: Any, rows: int, width: Any, *arguments: Any) -> None:
     """Launch a kernel for so many rows of ``width`` values, on the current stream."""
     each = VALUES // width.value
     kernel[(-(-rows // each),)](rows, *arguments, each, num_warps=WARPS, enable_fp_fusion=False)
@@ -109,7 +110,7 @@ def _apart(r, s):
 @_kernel
 def mix(
     rows, table, sent, received, total, form, own, wire, weight: tl.int64, rest: tl.int64,
-    halves, is_first, is_last, WIDE: tl.constexpr, ROWS: tl.constexpr,
+    halves, is_first, is_last, clamps, WIDE: tl.constexpr, ROWS: tl.constexpr,
 ):  # fmt: skip
     """Add one peer's term to a sum; with the last peer, write the result to x where it lies.
 
@@ -119,10 +120,11 @@ def mix(
         CHANGE        total ← Σ w (r − s); there is no x
         ADD           x ← x + r
 
-    x has the dtype ``own``. s and r are the flat arrays ``sent`` and ``received`` in the dtype
-    ``wire``, and ``total`` keeps the sum between peers. The table's first cell becomes a float64
-    infinity if a result is not finite. Each of its rows behind that has the address of a stretch
-    of x, the index of that stretch in the flat arrays, and its number of values.
+    x has the dtype ``own``, and stays at zero or above if it ``clamps``. s and r are the flat
+    arrays ``sent`` and ``received`` in the dtype ``wire``, and ``total`` keeps the sum between
+    peers. The table's first cell becomes a float64 infinity if a result is not finite. Each of its
+    rows behind that has the address of a stretch of x, the index of that stretch in the flat
+    arrays, and its number of values.
     """
     row = tl.program_id(0) * ROWS + tl.arange(0, ROWS)[:, None]
     cells, column = table + 1 + 3 * row, tl.arange(0, STRETCH)[None, :]
@@ -154,6 +156,7 @@ def mix(
         if form == PREDICTED:
             x = _load(address, column, mask, own, WIDE)
             result = tl.where(x != s, _rounded(result + (x - s), own, WIDE), result)
+        result = tl.where((clamps != 0) & (result < 0), 0.0, result)
         _store(address, column, result, mask, own, WIDE)
     if (is_last != 0) & (tl.max((mask & (result - result != 0)).to(tl.int32)) != 0):
         tl.store(table, 0x7FF0 << 48)

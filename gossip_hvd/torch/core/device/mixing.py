@@ -27,9 +27,13 @@ class Mixer:
         dtype: the name of the dtype of x.
         upload: to the GPU.
         parts: of x; a batch of which only the ``difference`` is wanted has none.
+        clamps: whether negative results become zero.
     """
 
-    def __init__(self, dtype: str, upload: Upload, parts: Parts = ()) -> None:
+    def __init__(
+        self, dtype: str, upload: Upload, parts: Parts = (), *, clamps: bool = False
+    ) -> None:
+        self._clamps = clamps
         self._dtype, self._upload, self._parts = dtype, upload, parts
         self._wide = "float64" if dtype == "float64" else "float32"
 
@@ -77,7 +81,7 @@ class Mixer:
         """The table stands in for an array that is not used."""
         data = table, *(array.view(torch.uint8) for array in arrays)
         kinds = form.value, *map(kernels.DTYPES.index, (self._dtype, wire))
-        arguments = *data, *kinds, *map(int, how), getattr(tl, self._wide)
+        arguments = *data, *kinds, *map(int, (*how, self._clamps)), getattr(tl, self._wide)
         if rows := len(table) // 3:
             kernels.launch(kernels.mix, rows, kernels.STRETCH, *arguments)
 
