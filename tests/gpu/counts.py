@@ -4,7 +4,9 @@
 
 NODE_SIZE is 0 for machines that meet by address. After OPTION, "+bf16" gives the weights that
 dtype. With "+skip" node 0 skips its third step, and all ranks all-reduce their loss in every step.
-"+backward" sets that timing. "+resnet50" and "+bert" take the tensors of ResNet-50 and BERT-large
+OPTION may name one of
+``PAPERS``. "+backward" and "+delayed" set that timing, and "+int4" that wire. "+cpu" uses no GPU.
+"+resnet50" and "+bert" take the tensors of ResNet-50 and BERT-large
 in place of GPT-2, with noise as gradients. "+checks" turns on the occasional checks of the script,
 which sample the counted step. OPTION may also name an all-reduce among which the default chooses;
 with "+nccl" the default has chosen it, and gloo stands in for NCCL.
@@ -76,6 +78,11 @@ LIMITS = [
     *((reduction, name) for name in ("BUCKET", "MAX_BUCKET", "SMALLEST_BUCKET")),
     *((buckets, name) for name in ("SMALLEST_PART", "LARGE_IF_QUANTIZED", "BUCKET")),
 ]
+
+PAPERS = {
+    name: {"method": name}
+    for name in ("crossover", "gossip_pga", "gossip_aga", "gossipgrad", "gossip", "local_sgd")
+}
 
 PACKAGE = os.path.dirname(gossip_hvd.__file__)
 NO_KERNEL = ("empty", "_record_function", "_unsafe_view", "_local_scalar", "lift_fresh", "_reshape")
@@ -223,19 +230,22 @@ def measure(shrink, node_size, times, option):
     torch.manual_seed(0)
     option, *variants = option.split("+")
     dtype = torch.bfloat16 if "bf16" in variants else torch.float32
-    skips, steps = "skip" in variants, 8 if option.startswith("int") else 4
+    skips, steps = "skip" in variants, 8 if option.startswith("int") or "int4" in variants else 4
     shapes = [SHAPES[name](shrink) for name in variants if name in SHAPES]
     net = (Noisy(*shapes) if shapes else Gpt2(shrink, 1 if skips else 12)).to(dtype)
     model = torch.nn.parallel.DistributedDataParallel(net)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, foreach=True)
+    steps -= option == "gossip_aga"  # Every fourth round is an exact mean.
     named = {name: {"method": row.method} for name, row in ALL_REDUCES.items()}
-    how = (named | OPTIONS).get(option, {}) | (
+    how = (named | PAPERS | OPTIONS).get(option, {}) | (
         {"timing": "backward"} if "backward" in variants else {}
     )
-    if not how.keys() & {"recipe", "method"} and shrink > 1:
+    how |= {"wire_dtype": "int4"} if "int4" in variants else {}
+    how |= {"timing": "delayed"} if "delayed" in variants else {}
+    if (option in PAPERS or not how.keys() & {"recipe", "method"}) and shrink > 1:
         how = {**how, "chunk_bytes": (1 << 22) // shrink**2 // times}
     how, steps = ({}, 14) if "nccl" in variants else (gossiping(how), steps)
-    with a_card():
+    with nullcontext() if "cpu" in variants else a_card():
         gossip = ddp.attach(model, optimizer, node_size=node_size or None, **how)
     data = torch.Generator().manual_seed(ddp.rank())
     with ExitStack() as stack:
@@ -244,6 +254,8 @@ def measure(shrink, node_size, times, option):
         for step in range(steps):
             optimizer.zero_grad()
             loss = model(torch.randint(8, (1, 3), generator=data))
+            if option == "gossip_aga":
+                gossip.report_loss(loss)
             if step == steps - 1:
                 # The last round's thread is done, so none of its work counts for this step.
                 await_flights(gossip)

@@ -1,4 +1,4 @@
-"""What a step of GPT-2 asks of a GPU stays within its budget; ``gpu/counts.py`` counts it."""
+"""The budgets of the recipes, and of nodes with several GPUs; ``gpu/counts.py`` counts them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 import torch
-from gpu.values import OPTIONS
 from launch import ROOT, launch
 from machines import Machines, warm_torchrun
 
@@ -22,7 +21,7 @@ pytestmark = [
 SHRINK = 16
 BUDGETED = ("sparse", "default", "accurate")
 CASES = [
-    *(f"1:1:{option}" for option in (*OPTIONS, "sparse+skip", "int4+backward")),
+    *(f"1:1:{option}" for option in ("sparse", "accurate", "sparse+skip")),
     *(f"1:8:{option}" for option in BUDGETED),
     *(f"2:1:{option}" for option in (*BUDGETED, "sparse+bf16", "sparse+skip", "default+skip")),
     "2:1:five-levels+nccl",
@@ -32,9 +31,6 @@ PROGRAM = ROOT / "tests" / "gpu" / "counts.py"
 
 COPIED = {"default": (1, 1)}
 """Shards that go to the host, and that come back."""
-
-QUANTIZED = {"int8": 2.5, "int4": 1.3}
-"""Bytes for each weight in both directions together, with the rows that are sent again."""
 
 
 def test_the_budgets_of_a_step() -> None:
@@ -78,8 +74,7 @@ def check_cases(cases: list[str], output: str, size: int) -> None:
             assert 0 < rank["in_node"] <= 32 * (rank["node_size"] - 1), rank
         if variant == "skip":
             continue
-        budget = 600 if option in ("sparse", "default") else 1100
-        assert 0 < rank["kernels"] <= int(times) * budget, rank
+        assert 0 < rank["kernels"] <= int(times) * 600, rank
         assert rank["waits"] <= 10, rank
         check_copies(rank, option, rank["model"] / rank["node_size"])
         if rank["node_size"] > 1:
@@ -108,9 +103,6 @@ def check_copies(rank: Counter, option: str, shard: float) -> None:
     if option == "sparse":
         assert 0 < rank["down"] <= 3 * sample + 0.02 * shard, rank
         assert 0 < rank["up"] <= 0.1 * shard, rank
-        return
-    if option in QUANTIZED:
-        assert 0 < rank["down"] + rank["up"] - sample <= QUANTIZED[option] * shard / 4, rank
         return
     down, up = (1.01 * shards * shard for shards in COPIED[option])
     assert 0 < rank["down"] <= down, rank
