@@ -23,13 +23,20 @@ from gpu.hosts import HOROVOD
 CUDA = torch.cuda.is_available()
 DEVICE = torch.device("cuda:0" if CUDA else "cpu")
 
+PAPERS = {
+    name + suffix: {"method": name, **timing}
+    for name in ("crossover", "gossip_pga", "gossip_aga", "gossipgrad", "sgp", "gossip")
+    for suffix, timing in (("", {}), ("-delayed", {"timing": "delayed"}))
+} | {"local_sgd": {"method": "local_sgd"}}
+"""The methods of the three papers, and their baselines."""
+
 EXCHANGES = {
     "plain": None,
     "default": {},
     "exact": {"method": "allreduce"},
     "bits4": {"method": "quantized_allreduce", "bits": 4},
     "levels5": {"method": "quantized_allreduce", "levels": 5},
-    "crossover": {"method": "crossover"},
+    **PAPERS,
     "crossover4": {"method": "crossover", "wire_dtype": "int4"},
 }
 """The options of this library by name; None for Horovod or DDP without it."""

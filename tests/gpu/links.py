@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import torch
 
-from gpu.hosted import CUDA
+from gpu.hosted import CUDA, PAPERS
 from gpu.hosts import DDP, HOROVOD, Hosts
 from gpu.table import Table
 
@@ -65,7 +65,7 @@ USUAL = {
     "attach": Contender("attach", DDP, "default"),
 }
 CONTENDERS = USUAL | {
-    name: Contender(name, HOROVOD, name) for name in ("exact", "bits4", "levels5", "crossover")
+    name: Contender(name, HOROVOD, name) for name in ("exact", "bits4", "levels5", *PAPERS)
 }
 """Those with a named method run only on request."""
 
@@ -187,6 +187,10 @@ class Race:
         if "baseline" in result:
             start = f"{result['steps']} steps" + f" in {result['seconds']:.1f} s" * CUDA
             self.table.note(f"began with {result['baseline']}; timed after {start}")
+        if name.endswith("-delayed") and alone and CUDA:
+            verdict = "met" if step <= 1.05 * alone else "MISSED"
+            goal = "at most 1.05 × the step without exchange, if the transfer is shorter than that"
+            self.table.note(f"goal: {goal}; {step / alone:.2f} ×: {verdict}")
         if self.model == "gpt2" and rate and CONTENDERS[name].exchange == "default":
             for goal in goals(name, rate, self.steps):
                 self.table.note(goal if CUDA else f"{goal.partition(';')[0]}; no GPU")

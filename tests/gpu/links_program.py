@@ -133,7 +133,8 @@ def row(world: World, name: str, settings: dict) -> dict:
         model, optimizer, batch = MODELS[settings["model"]](settings["rows"])
     loss_of, optimizer = distribute(world, contender, model, optimizer)
     torch.manual_seed(1 + world.rank)
-    step, gossip = stepper(loss_of, optimizer, batch), getattr(optimizer, "gossip", None)
+    gossip = getattr(optimizer, "gossip", None)
+    step = stepper(loss_of, optimizer, batch, reports=contender.startswith("gossip_aga"))
 
     if world.options == {}:
         result = timed_when_settled(world, step, gossip, settings["steps"])
@@ -143,7 +144,7 @@ def row(world: World, name: str, settings: dict) -> dict:
     if gossip and settings["profiles"]:
         title = f"{settings['model']}-{rate}-{contender}"
         profile(step, Path(settings["profiles"]), title, saves=world.rank == 0)
-    may_differ = contender == "crossover" or not result.get("settled", True)
+    may_differ = contender in hosted.PAPERS or not result.get("settled", True)
     if gossip and (may_differ or hosted.chose_gossip(gossip)):
         gossip.average_parameters()
     sums = world.gather(sum(float(p.detach().double().sum()) for p in model.parameters()))
@@ -152,7 +153,9 @@ def row(world: World, name: str, settings: dict) -> dict:
     return result
 
 
-def stepper(loss_of: nn.Module, optimizer: Any, batch: Callable) -> Callable[[], float]:
+def stepper(
+    loss_of: nn.Module, optimizer: Any, batch: Callable, *, reports: bool = False
+) -> Callable[[], float]:
     mixed = CUDA and torch.cuda.get_device_capability() >= (8, 0)
 
     def step() -> float:
@@ -160,6 +163,8 @@ def stepper(loss_of: nn.Module, optimizer: Any, batch: Callable) -> Callable[[],
         optimizer.zero_grad()
         with torch.autocast(DEVICE.type, torch.bfloat16, enabled=mixed):
             loss = loss_of(*batch())
+        if reports:
+            optimizer.gossip.report_loss(loss)
         loss.backward()
         optimizer.step()
         loss.item()  # It waits for the whole step, since that is in the same stream.

@@ -145,6 +145,17 @@ def test_every_contender_trains_both_models(tmp_path) -> None:
 @pytest.mark.release
 @pytest.mark.slow
 @RECENT
+def test_the_methods_of_the_papers_are_contenders(tmp_path) -> None:
+    names = "gossip_aga-delayed", "gossipgrad-delayed", "sgp-delayed"
+    few = "--models", "gpt2", "--rates", "5", "--contenders", *names
+    text = run(tmp_path, "--only", "links", *few)
+    assert all(name in text for name in names)
+    assert " 0 failed" in text
+
+
+@pytest.mark.release
+@pytest.mark.slow
+@RECENT
 def test_every_habit_trains_in_four_bits(tmp_path) -> None:
     environ = with_packages("transformers")
     text = run(tmp_path, "--only", "habits", "--exchanges", "bits4", environ=environ)
