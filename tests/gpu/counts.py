@@ -167,6 +167,14 @@ def kernel(function, *args):
     function(*args)
 
 
+def verdict(function, table):
+    """It is on the host also if it was copied before the counted step."""
+    found = function(table)
+    if not on_host(found):
+        (found := found.clone()).view(torch.uint8).numpy()
+    return found
+
+
 def patches(siblings, kept):
     def poll(function, self):
         with modes() if counting_now.is_set() else nullcontext():
@@ -205,6 +213,7 @@ def patches(siblings, kept):
         yield mock.patch(launch, side_effect=lambda *_: count(kernels=1))
         yield mock.patch.object(kernel_check, "_fault", return_value="")
         yield counted(import_module("gossip_hvd.torch.core.device.kernels"), "launch", kernel)
+        yield counted(import_module("gossip_hvd.torch.core.device.mixing"), "_verdict", verdict)
     yield mock.patch.object(torchrun, "_divides_each", return_value=False)
     yield counted(progress.ThreadProgress, "_poll", poll)
     yield counted(LazyStream, "__call__", queue)
@@ -219,11 +228,15 @@ def smaller_limits(factor):
         yield mock.patch.object(module, name, getattr(module, name) // factor)
 
 
-def await_flights(gossip):
+def await_flights(gossip, *, flushes):
+    """If it ``flushes``, the side stream also computes the change of a delayed round."""
     while not all(
         map(gossip._model.engine.rounds.progress.arrived, gossip._model.engine.rounds.flying)
     ):
         time.sleep(0.005)
+    if flushes:
+        with modes():
+            gossip._model.engine.device.streams.side.flush()
 
 
 def measure(shrink, node_size, times, option):
@@ -247,6 +260,7 @@ def measure(shrink, node_size, times, option):
     how, steps = ({}, 14) if "nccl" in variants else (gossiping(how), steps)
     with nullcontext() if "cpu" in variants else a_card():
         gossip = ddp.attach(model, optimizer, node_size=node_size or None, **how)
+    flushes = "delayed" in variants and "cpu" not in variants
     data = torch.Generator().manual_seed(ddp.rank())
     with ExitStack() as stack:
         for patch in patches(gossip._model.engine.ctx.siblings, kept := []):
@@ -258,7 +272,7 @@ def measure(shrink, node_size, times, option):
                 gossip.report_loss(loss)
             if step == steps - 1:
                 # The last round's thread is done, so none of its work counts for this step.
-                await_flights(gossip)
+                await_flights(gossip, flushes=flushes)
                 with modes():  # The first sample copies its indices to the GPU.
                     gossip._model.engine.edited  # noqa: B018
                     gossip._model.engine._changes._sample_for_loads()
@@ -273,7 +287,7 @@ def measure(shrink, node_size, times, option):
                     optimizer.step()
             if skips:
                 dist.all_reduce(loss.detach())
-        await_flights(gossip)
+        await_flights(gossip, flushes=flushes)
         counting_now.clear()
         most = dict(counts)
     gossip.drain()
