@@ -23,7 +23,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
-from gossip_hvd.auto.candidates import BF16, EXACT, SEVEN_BITS, ExchangeConfig
+from gossip_hvd.auto.candidates import BF16, EXACT, HOST, LOSSY, SEVEN_BITS, ExchangeConfig
 from gossip_hvd.auto.evidence import Evidence
 from gossip_hvd.auto.probing import rounds_between_probes
 from gossip_hvd.auto.rule import BRIEF, TOLERANCE, is_notable, select
@@ -393,10 +393,16 @@ def _promises_gain(config: ExchangeConfig, state: PolicyState, estimates: Estima
 
     A rank that waits for a core in its computation waits about as long for one in a round. That is
     no reason to give up accuracy by gossip. The replay of late machines leaves such waits out.
+
+    But while the host library's exact all-reduce makes steps wait, its threads also take the core,
+    so an untried all-reduce in fewer bytes may shorten the computation too.
     """
     if config in state.timings and not _has_won(config, state, estimates):
         return False
     cost, steps = estimates.cost(config), state.timings[state.kept]
+    is_untried = config.method in LOSSY and config not in state.timings
+    if is_untried and state.kept.method == HOST and estimates.model.transfer > steps.waited > BRIEF:
+        cost -= steps.queued
     queued = steps.queued if config.is_gossip and not estimates.model.late else 0.0
     noise = max(BRIEF, steps.error, queued)
     return estimates.cost(state.kept) > max(TOLERANCE * cost, cost + noise)

@@ -232,6 +232,16 @@ def test_a_busy_machine_is_no_reason_to_give_up_accuracy(transfer, changes):
     assert (len(run.train(200).order) > 1) == changes
 
 
+@pytest.mark.parametrize(
+    ("transfer", "queued", "tries"), [(0.45, 0.0, False), (0.45, 0.1, True), (0.1, 0.1, False)]
+)
+def test_fewer_bytes_are_tried_if_the_host_librarys_threads_take_the_core(transfer, queued, tries):
+    run = Run(link(1.0, transfer, nodes=2), evidence=Evidence(forbids_gossip=True))
+    run.queued = queued
+    assert bool(LOSSY & {*run.train(200).ran}) == tries
+    assert run.cost_of_trials < 0.03
+
+
 def test_fewer_bits_are_no_remedy_for_latency():
     short, blocking = StepModel(0.1, 0.09), ExchangeConfig("blocking", "auto")
     far = short._replace(transfer=0.01, latency=0.08)
