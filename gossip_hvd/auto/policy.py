@@ -395,14 +395,14 @@ def _promises_gain(config: ExchangeConfig, state: PolicyState, estimates: Estima
     no reason to give up accuracy by gossip. The replay of late machines leaves such waits out.
 
     But while the host library's exact all-reduce makes steps wait, its threads also take the core,
-    so an untried all-reduce in fewer bytes may shorten the computation too.
+    so an untried all-reduce in fewer bytes may shorten the computation too, and make it vary less.
     """
     if config in state.timings and not _has_won(config, state, estimates):
         return False
     cost, steps = estimates.cost(config), state.timings[state.kept]
     is_untried = config.method in LOSSY and config not in state.timings
     if is_untried and state.kept.method == HOST and estimates.model.transfer > steps.waited > BRIEF:
-        cost -= steps.queued
+        return estimates.cost(state.kept) > TOLERANCE * (cost - steps.queued)
     queued = steps.queued if config.is_gossip and not estimates.model.late else 0.0
     noise = max(BRIEF, steps.error, queued)
     return estimates.cost(state.kept) > max(TOLERANCE * cost, cost + noise)
