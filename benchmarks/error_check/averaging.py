@@ -75,7 +75,7 @@ class Averaging:
         ends = np.arange(nodes + 1) * (size // 16) // nodes * 16
         self._owned = [slice(*pair) for pair in pairwise(ends)]
         self._squares, self._learnt = np.zeros(size, np.uint16), 0
-        self._reducer = AllReducer(layout, Cluster.grouped(nodes, 1), 0, {1: 1})
+        self._reducer = AllReducer(layout, Cluster.grouped(nodes, 1), 0, {1: 1}, sliced=False)
         self._evidence = EvidenceRecord()
         self._check = (
             ErrorCheck(is_on=True)
