@@ -64,6 +64,7 @@ def job(request, tmp_path):
         yield Job(machines, tmp_path, request.param)
 
 
+@pytest.mark.release(except_rows="transformers")
 def test_the_job_waits_for_a_lost_machine_which_then_makes_the_same_split(job):
     a, b = job.start("slowly")
     b.wait_for("pass 3 ")
@@ -77,6 +78,7 @@ def test_the_job_waits_for_a_lost_machine_which_then_makes_the_same_split(job):
     assert len(trained) == len({*trained}) >= ROWS - len(held_out) - 3 * BATCH
 
 
+@pytest.mark.release(except_rows="lightning")
 def test_a_rerun_is_the_same_training_or_is_refused(job):
     job.interrupt("slowly")
     held_out = {*job.numbers("held out")}
@@ -117,6 +119,7 @@ def test_a_machine_whose_stream_has_ended_adds_no_gradient_and_changes_no_buffer
     assert job.numbers("counts", "a") == [*range(1, 11), *[11] * 20]
 
 
+@pytest.mark.release
 @only_lightning
 def test_a_stream_that_has_another_order_in_each_epoch_resumes(job):
     job.interrupt("stream own longer reordered slowly", after=33)
@@ -158,6 +161,7 @@ def test_the_rows_of_a_mean_are_divided_and_give_the_plain_weights(job):
     assert job.numbers("weights", "a") == pytest.approx(job.numbers("weights", "c"), abs=1e-5)
 
 
+@pytest.mark.release(except_rows="transformers")
 def test_only_a_link_too_slow_for_4_bits_gets_the_sparse_recipe_also_on_a_returning_machine(job):
     job.environ["GOSSIP_HVD_EMULATE_LINK"] = "4mbit"
     a, b = job.start("seeded slowly wide", "--same-batch")
