@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from example_modules import example
+from installed import needs
 from launch import ROOT
 
 devices, presets, progress = map(example, ("devices", "presets", "progress"))
@@ -41,6 +42,7 @@ def test_a_gpu_that_is_not_used_is_named(gpus, visible, cuda, cause, monkeypatch
     )
 
 
+@needs("torch", "2.4", "autocast's state by device")
 @pytest.mark.parametrize(
     ("device", "capability", "mixed"),
     [("cpu", (9, 0), False), ("cuda:1", (7, 0), False), ("cuda:1", (8, 0), True)],

@@ -245,6 +245,7 @@ def test_stale_rounds() -> None:
         assert_as_on_the_cpu(Crossover(), "awc", staleness=1)
 
 
+@needs("triton", "3.6", "a kernel")
 @pytest.mark.parametrize("timing", ["atc", "awc"])
 @pytest.mark.parametrize("name", ["crossover", "gossip"])
 def test_the_host_mixes_nothing(name: str, timing: str, monkeypatch: pytest.MonkeyPatch) -> None:

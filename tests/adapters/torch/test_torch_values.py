@@ -180,6 +180,8 @@ class Images(torch.Tensor):
 class Scaled(torch.Tensor):
     """Has its values in other tensors, as the 8-bit moments of torchao have."""
 
+    __torch_function__ = torch._C._disabled_torch_function_impl  # Results are plain tensors.
+
     def __new__(cls, codes: torch.Tensor, scale: float) -> Any:
         made = torch.Tensor._make_wrapper_subclass(cls, codes.shape, dtype=torch.float32)
         made.codes, made.scale = codes, scale
