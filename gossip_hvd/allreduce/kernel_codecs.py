@@ -11,6 +11,8 @@ the maximum of floats drops NaN. bfloat16 is rounded with integers, since Triton
 truncates it.
 """
 
+from inspect import signature
+
 import triton
 import triton.language as tl
 
@@ -32,6 +34,15 @@ EVEN_RANGE, EMPTY = tl.constexpr(normalized.EVEN_RANGE), tl.constexpr(normalized
 SPIKE, WEIGHT = tl.constexpr(normalized.SPIKE), tl.constexpr(normalized.WEIGHT)
 SMALLEST, LARGEST = tl.constexpr(77 << 23), tl.constexpr(177 << 23)  # 2⁻⁵⁰, 2⁵⁰
 SMALLEST_SQUARE, DEEPEST = tl.constexpr(27 << 23), tl.constexpr(normalized.DEEPEST << 23)
+
+
+def unspecialized(function):
+    """Make a kernel that is compiled for all values and alignments at once.
+
+    A first launch beside NCCL may deadlock. Only constants, named in capitals, are specialized.
+    """
+    names = [name for name in signature(function).parameters if name.islower()]
+    return triton.jit(function, do_not_specialize=names)
 
 
 @triton.jit

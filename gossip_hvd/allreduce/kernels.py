@@ -30,6 +30,7 @@ from gossip_hvd.allreduce.kernel_codecs import (
     rounded,
     store_floats,
     units_of,
+    unspecialized,
     write,
 )
 from gossip_hvd.allreduce.parts import Sum
@@ -37,14 +38,6 @@ from gossip_hvd.compression import normalized
 
 PEAK, ERROR, NONZERO, DEPTH, SQUARES, NOISE, ERROR_OF_MEAN = (tl.constexpr(c.value) for c in Sum)
 COLUMNS, STRIPE = tl.constexpr(len(Sum)), tl.constexpr(normalized.STRIPE)
-
-
-def _kernel(function):
-    """Compile for all values and alignments at once: a first launch beside NCCL may deadlock.
-
-    The last three arguments are constants.
-    """
-    return triton.jit(function, do_not_specialize=range(function.__code__.co_argcount - 3))
 
 
 class Tile(NamedTuple):
@@ -163,7 +156,7 @@ def _receive(message, tile, units, DTYPE: tl.constexpr, CODEC: tl.constexpr):
     return x
 
 
-@_kernel
+@unspecialized
 def encode(
     tiles, sections, pieces, addresses, squares, messages, sums, key, measures,
     DTYPE: tl.constexpr, CODEC: tl.constexpr, ROWS: tl.constexpr,
@@ -181,7 +174,7 @@ def encode(
             _measure(sums, pieces, tile, depths(x, units, CODEC), DEPTH)
 
 
-@_kernel
+@unspecialized
 def average(
     tiles, sections, pieces, addresses, squares, messages, sums, key, measures,
     terms, stride: tl.int64, masses, nodes,
@@ -212,7 +205,7 @@ def average(
         _measure(sums, pieces, tile, noise, NOISE)
 
 
-@_kernel
+@unspecialized
 def decode(
     tiles, sections, pieces, addresses, squares, messages, turn, period,
     DTYPE: tl.constexpr, CODEC: tl.constexpr, ROWS: tl.constexpr,

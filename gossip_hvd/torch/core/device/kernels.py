@@ -4,7 +4,6 @@ Dtypes are arguments and not constants. So the launches of the self-test compile
 need, whichever wire it changes to: a first launch beside NCCL may deadlock.
 """
 
-from inspect import signature
 from typing import Any
 
 import numpy as np
@@ -18,6 +17,7 @@ from gossip_hvd.allreduce.kernel_codecs import (
     magnitude,
     rounded,
     store_floats,
+    unspecialized,
     value_of,
 )
 from gossip_hvd.compression import half_precision, modulo
@@ -50,12 +50,6 @@ def launch(kernel: Any, rows: int, width: Any, *arguments: Any) -> None:
 def float_argument(number: float) -> int:
     """Return the bits of a float64, as the kernels take it; Triton would round it to float32."""
     return int(np.float64(number).view(np.int64))
-
-
-def _kernel(function):
-    """Compile for all values and alignments at once; constants have names in capitals."""
-    names = [name for name in signature(function).parameters if name.islower()]
-    return triton.jit(function, do_not_specialize=names)
 
 
 @triton.jit
@@ -107,7 +101,7 @@ def _apart(r, s):
     return tl.where((r != s) | (r - s == 0), r - s, 0.0)
 
 
-@_kernel
+@unspecialized
 def mix(
     rows, table, sent, received, total, form, own, wire, weight: tl.int64, rest: tl.int64,
     halves, is_first, is_last, clamps, WIDE: tl.constexpr, ROWS: tl.constexpr,
@@ -204,7 +198,7 @@ def _quarter(points, place, number):
     return tl.sum(tl.where(place // QUARTER == number, points, 0), 1, True)
 
 
-@_kernel
+@unspecialized
 def encode(
     rows, values, dtype, distances, factors, own, out, key, reach: tl.int64,
     BITS: tl.constexpr, ROWS: tl.constexpr,
@@ -237,7 +231,7 @@ def encode(
     tl.store(out + 12 * count + row * width + place, points.to(tl.uint8), exists & (place < width))
 
 
-@_kernel
+@unspecialized
 def decode(rows, message, factors, own, theirs, out, key, BITS: tl.constexpr, ROWS: tl.constexpr):
     """Read a message that has the steps of whole rows, and then their residues.
 
@@ -273,7 +267,7 @@ def _for_mixing(x, step, least, magic):
     return tl.where(bits_of(twice) < INFINITE, (((x + once) - once) + twice) - twice, x)
 
 
-@_kernel
+@unspecialized
 def difference(
     rows, own, theirs, change, places, again, distances, has_again, weight: tl.int64, is_first,
     least: tl.int64, magic: tl.int64, ROWS: tl.constexpr,
