@@ -47,11 +47,9 @@ class FiniteWeights(Check):
             return
         bad = {name for name, row in rows.items() if np.isnan(row).any()}
         if bad := bad | infinite - self._infinite:
-            began, when = (
-                model.engine.not_finite.began,
-                f"one of steps {first} to {self._finite_at}",
-            )
-            when = f"the gradients of step {began}" if began >= first else when
+            when = f"one of steps {first} to {self._finite_at}"
+            if (began := model.engine.not_finite.began) >= first:
+                when = f"the gradients of step {began}"
             messages.warn(
                 self.topic,
                 f"values of {min(bad)!r} are not finite (NaN or infinite), which began with "

@@ -251,12 +251,12 @@ def test_a_reduce_scatter_gives_the_bits_of_the_nodes_all_reduce(me: Rank) -> No
 
     schedule = {0: "allreduce", 2: "normalized-4", 4: "host", 5: "accurate-4"}
     stand_in = nullcontext() if torch.cuda.is_available() else a_card()
-    for options, card in (({}, stand_in), ({"groups": 2}, nullcontext())):
+    for options, device in (({}, stand_in), ({"groups": 2}, nullcontext())):
         with scattering(me, schedule) as sizes:
-            with card, mock.patch.object(reduction, "put_slices", wraps=put_slices) as put:
+            with device, mock.patch.object(reduction, "put_slices", wraps=put_slices) as put:
                 found = train(**options)
             is_aside = any(call.args[-1] for call in put.call_args_list)
-            assert is_aside == (me.node == 0 and not isinstance(card, nullcontext))
+            assert is_aside == (me.node == 0 and not isinstance(device, nullcontext))
             assert sizes == [16 * 16 * 9] * 4 * 6 * (me.node == 0)
             with mock.patch.object(Reducers, "scattered", return_value=set()):
                 assert torch.equal(found, train(**options))
