@@ -200,6 +200,10 @@ class Device(ABC):
         """Like ``fetch``, for a flat tensor that ``values`` computes beside backward."""
 
     @abstractmethod
+    def start_sample(self, places: Sequence[Array]) -> Callable[[], Array]:
+        """Start to copy the weights at these places of each field; the result waits for them."""
+
+    @abstractmethod
     def store(self, slot: str, chunks: Chunks, values: Sequence[Array]) -> None:
         """Copy values from the host to x."""
 

@@ -135,6 +135,13 @@ class Engine:
             self.rounds.start_early(self._method_context(), source)
         self._backward_blocks = not self.rounds.early
 
+    def before_reduced(self) -> None:
+        """Queue on a GPU what ``reduced`` reads, so that the wait for backward covers it too.
+
+        This is optional. The program must not run between the two calls.
+        """
+        self._changes.before_reduced()
+
     def end_of_backward(self) -> None:
         """Read the last gradients that are ready; call it when backward has ended."""
         self._backward_blocks = False
@@ -154,7 +161,7 @@ class Engine:
         """
         self.rounds.replaces_host, self.rounds.needs_exact = not by_host, needs_exact
         with self.membership.newest():
-            self._changes.notice_edit(self.replaced)
+            self._changes.notice_edit(self.replaced, ends_reduction=True)
             actions = list(self.scheduler.actions("reduced"))
             while actions and actions[0].kind not in ROUNDS:
                 self._apply_action(actions.pop(0))

@@ -25,7 +25,7 @@ SURFACE = {
         "before_step",
         "after_step",
     ),
-    *("before_update", "after_update", "step_failed", "replaced"),
+    *("before_reduced", "before_update", "after_update", "step_failed", "replaced"),
     *("count_empty_round", "count_step"),
     # Operations between steps.
     *("poll", "defer", "commit", "run_pending", "drain", "discard", "together", "average"),

@@ -85,7 +85,10 @@ PAPERS = {
 }
 
 PACKAGE = os.path.dirname(gossip_hvd.__file__)
-NO_KERNEL = ("empty", "_record_function", "_unsafe_view", "_local_scalar", "lift_fresh", "_reshape")
+NO_KERNEL = (
+    *("empty", "_record_function", "_unsafe_view", "_local_scalar", "lift_fresh", "_reshape"),
+    "promote_types",
+)
 READS = {"item", "tolist", "cpu", "numpy", "equal", "nonzero", "__bool__", "__float__", "__int__"}
 
 ENGINE = torch.autograd.Variable._execution_engine
@@ -268,8 +271,6 @@ def measure(shrink, node_size, times, option):
         for step in range(steps):
             optimizer.zero_grad()
             loss = model(torch.randint(8, (1, 3), generator=data))
-            if option == "gossip_aga":
-                gossip.report_loss(loss)
             if step == steps - 1:
                 # The last round's thread is done, so none of its work counts for this step.
                 await_flights(gossip, flushes=flushes)
@@ -281,6 +282,8 @@ def measure(shrink, node_size, times, option):
                 counts.clear()
                 counting_now.set()
             with modes() if counting_now.is_set() else nullcontext():
+                if option == "gossip_aga":
+                    gossip.report_loss(loss)
                 # Within ``loss.backward()`` PyTorch would turn ``Copies`` off.
                 ENGINE.run_backward((loss,), (torch.ones_like(loss),), False, False, (), True, True)
                 if (skips, step, gossip._model.engine.ctx.node) != (True, 2, 0):

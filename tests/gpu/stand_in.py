@@ -186,7 +186,9 @@ class LazyStreams:
         return tensor
 
     def pinned(self, nbytes: int) -> torch.Tensor:
-        return torch.full((nbytes,), 0xFF, dtype=torch.uint8, device="cpu")  # NaN in every dtype
+        memory = torch.empty(nbytes, dtype=torch.uint8, device="cpu")
+        memory.numpy().fill(0xFF)  # NaN in every dtype, by no operation that a GPU would have
+        return memory
 
     def capacity(self) -> int:
         return self.memory.limit

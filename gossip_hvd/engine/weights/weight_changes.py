@@ -2,6 +2,10 @@
 
 The rule is in ``methods/contract.py``. ``edits.py`` has the heuristics by which an edit is noticed,
 and ``loads.py`` those for delayed and quantized rounds, which depend on earlier weights too.
+
+The samples for ``loads.py`` cost a step on a GPU no wait of their own. The one behind the rounds is
+read only when the next one is compared with it, and that one is queued before the host waits for
+the end of backward.
 """
 
 from __future__ import annotations
@@ -20,6 +24,9 @@ from gossip_hvd.engine.weights.lead import Lead
 from gossip_hvd.engine.weights.loads import LoadDetector, depends_on_earlier_weights
 from gossip_hvd.methods.contract import StepFactors
 from gossip_hvd.methods.plan import WEIGHTS
+
+Sample = Callable[[], Array]
+"""Returns the weights as they were when it was made; it may have to wait for a GPU."""
 
 
 class WeightChanges:
@@ -53,6 +60,8 @@ class WeightChanges:
     def forget_history(self) -> None:
         """Recognise no load by the weights that have been seen so far."""
         self._loads: LoadDetector | None = None
+        self._unnoted: tuple[Sample, bool] | None = None  # what ``mixed`` has seen, and ``or_back``
+        self._of_reduction: Sample | None = None
 
     def replaced(self) -> None:
         """Forget how far apart the nodes' old weights were; the next round travels in full.
@@ -61,6 +70,7 @@ class WeightChanges:
         """
         ctx = self._rounds.ctx
         ctx.distances = ctx.distances.unknown()
+        self._unnoted = self._of_reduction = None
         if self._loads:
             self._loads.note_replaced()
 
@@ -87,10 +97,15 @@ class WeightChanges:
         now = self._sample() if self.step_factors else None
         return bool(self.edits and now is not None and self.edits.changed_suddenly(now)[0])
 
-    def notice_edit(self, replaced: Callable[[], None]) -> None:
+    def before_reduced(self) -> None:
+        """Let a GPU take the sample that ``notice_edit`` needs when this reduction has ended."""
+        self._of_reduction = self._sample_for_loads() if self._rounds.ctx.values.device else None
+
+    def notice_edit(self, replaced: Callable[[], None], *, ends_reduction: bool = False) -> None:
         """Call ``replaced`` if the program has edited the weights: the method must start again."""
         self.lead.cancel()
-        self._notice_load(replaced)
+        sample, self._of_reduction = self._of_reduction if ends_reduction else None, None
+        self._notice_load(sample or self._sample_for_loads(), replaced)
         if not (self.edits and (now := self._sample()) is not None):
             return
         if self.edits.undid_average(now)[0] and self.step_factors:
@@ -106,10 +121,12 @@ class WeightChanges:
         self._checks.note_restart()
         replaced()
 
-    def _notice_load(self, replaced: Callable[[], None]) -> None:
+    def _notice_load(self, sample: Sample | None, replaced: Callable[[], None]) -> None:
         """Keep earlier weights from affecting those that the program has loaded or pruned."""
-        if (now := self._sample_for_loads()) is None or self._loads is None:
+        if sample is None or self._loads is None:
             return
+        now = sample()  # The later one first, so that one wait is enough.
+        self._note_mixed_weights()
         rounds, found = self._rounds, self._loads.check(now)
         if found == "load":
             messages.detail(
@@ -140,7 +157,7 @@ class WeightChanges:
     def after_step(self, rounds: Steps) -> Steps:
         """The optimizer has changed the weights; run the rounds of its step."""
         # Rounds on a copy change nothing: the next reduction looks for an edit.
-        changes = self._values.deferred is None
+        changes, self._of_reduction = self._values.deferred is None, None
         self.after_update()
         self.lead.cancel()
         if changes and self.edits and (now := self._sample()) is not None:
@@ -158,10 +175,17 @@ class WeightChanges:
 
     def mixed(self, *, or_back: bool = False) -> None:
         """Rounds have changed them; ``or_back`` if the program may put the old ones back."""
-        if (now := self._sample_for_loads()) is not None and self._loads:
-            self._loads.note_weights(now, or_back=or_back)
+        self._note_mixed_weights()
+        sample, self._of_reduction = self._sample_for_loads(), None
+        self._unnoted = None if sample is None else (sample, or_back)
         if self.edits and (now := self._sample()) is not None:
             self.edits.mixed(now, or_back=or_back)
+
+    def _note_mixed_weights(self) -> None:
+        if self._unnoted and self._loads:
+            sample, or_back = self._unnoted
+            self._loads.note_weights(sample(), or_back=or_back)
+        self._unnoted = None
 
     def before_broadcast(self, *, goes_on: bool) -> None:
         """Keep the old weights for a method whose arrays go on; a shared model needs none."""
@@ -184,7 +208,7 @@ class WeightChanges:
             self._values.overwritten(old, rounds.method, rounds.state, rounds.number)
         self.mixed()
 
-    def _sample_for_loads(self) -> Array | None:
+    def _sample_for_loads(self) -> Sample | None:
         """Sample the weights for a detector that exists from now on; None if none is needed."""
         rounds, ctx, found = self._rounds, self._rounds.ctx, None
         how = {"delayed": rounds.scheduler.delayed, "quantized": bool(narrow_slots(ctx.wire_dtype))}
@@ -196,7 +220,12 @@ class WeightChanges:
             if not self._places:  # A memory keeps its indices for the list that it was given last.
                 sizes = [field.size for field in ctx.layout.fields]
                 self._places = self.edits.places if self.edits else [*map(places_in, sizes)]
-            found = sample_of(ctx.values.memory, ctx.layout, self._places)
+            if ctx.values.device:
+                found = ctx.values.device.start_sample(self._places)
+            elif (now := sample_of(ctx.values.memory, ctx.layout, self._places)) is not None:
+                found = now.copy
+        if found is None:
+            self._unnoted = None
         eager = self._tuned or how["quantized"]
         self._loads = None if found is None else self._loads or LoadDetector(eager=eager)
         return found

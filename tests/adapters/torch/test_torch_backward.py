@@ -15,6 +15,7 @@ from unittest import mock
 import pytest
 import torch
 from gpu.stand_in import a_card, device_runs
+from installed import has
 from rank import Rank
 from ranks import Job, on_ranks
 from torch.optim import SGD, Adam, AdamW
@@ -481,6 +482,71 @@ def test_the_gpu_path_keeps_its_bits(rank: Rank) -> None:
             run = both(rank, make=OPTIMIZERS[-1], device=device, **options)
             assert run.optimizer.gossip._model.engine.ctx.values.device is not None
             assert options.keys() & {"recipe", "dtype"} or all(run.early[1:])
+
+
+def scaled_backward(run):
+    (1024 * run.loss()).backward()
+
+
+def give_loss_scale(run):
+    """As ``GradScaler`` does for a fused optimizer, which divides by it in its step."""
+    run.optimizer.grad_scale = run.parameters[0].new_full((), 1024.0)
+
+
+def fused_adam(parameters):
+    return Adam(parameters, 1e-3, fused=True)
+
+
+@pytest.mark.extended
+@on_ranks(TWO)
+def test_a_gpu_judges_each_step_as_the_cpu_does(rank: Rank) -> None:
+    def once(edit):
+        return {"between": lambda run: run.step == 1 and edit(run)}
+
+    cases = [({"between": clip}, None, True)]
+    cases += [(once(edit), None, False) for edit in (late_rate, decay_by_hand, clamp)]
+    if has("torch", "2.4"):  # Its fused steps run on a CPU too.
+        cases.append(({"backward": scaled_backward, "between": give_loss_scale}, fused_adam, True))
+    for loop, make, is_regular in cases:
+        runs = [Run(rank, make).train(3, **loop)]
+        with a_card() as device:
+            runs.append(Run(rank, make, device=device).train(3, **loop))
+        assert runs[0].early == runs[1].early == [False, True, is_regular], loop
+        expected, found = (run.optimizer.gossip.state_dict()["prediction"] for run in runs)
+        assert found == pytest.approx(expected, rel=1e-3), loop
+
+
+@pytest.mark.extended
+@on_ranks(TWO)
+def test_a_gpu_notices_a_load_and_reads_the_loss_in_the_step_of_the_cpu(rank: Rank) -> None:
+    def backward(run):
+        if run.step == 2:
+            run.saved = copy.deepcopy(run.model.state_dict())
+        if run.step == 4:
+            run.model.load_state_dict(run.saved)
+        run.optimizer.gossip.report_loss(loss := run.loss())
+        loss.backward()
+        loss.detach().zero_()
+
+    def trained(**options):
+        run = Run(rank, **options)
+        engine, losses = run.optimizer.gossip._model.engine, []
+        with mock.patch.object(engine, "replaced", wraps=engine.replaced) as replaced:
+            for step in range(6):
+                run.train(1, backward)
+                assert replaced.call_count == (step >= 4), options
+                losses.append(engine.loss or 0)
+        return torch.cat([run.weights(), torch.tensor(losses)])
+
+    for options in (
+        {"timing": "delayed"},
+        {"wire_dtype": "int8"},
+        {"method": "gossip_aga", "wire_dtype": "int8"},
+    ):
+        expected = trained(**options)
+        with a_card() as device:
+            found = trained(device=device, **options)
+        torch.testing.assert_close(found, expected, rtol=0, atol=1e-3 * torch.cuda.is_available())
 
 
 @pytest.mark.extended

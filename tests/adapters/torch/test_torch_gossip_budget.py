@@ -17,18 +17,18 @@ pytestmark = [
 ]
 
 BUDGETS = {
-    "crossover": (250, 5, 8),
-    "crossover+int4+delayed": (250, 3, 1.3),
+    "crossover": (250, 2, 8),
+    "crossover+int4+delayed": (250, 2, 1.3),
     "gossipgrad": (250, 2, 24),
-    "crossover+delayed": (250, 3, 8),
-    "crossover+int4": (350, 7, 1.3),
-    "gossip_pga": (250, 5, 8),
-    "gossip_pga+int4+delayed": (250, 3, 1.3),
+    "crossover+delayed": (250, 2, 8),
+    "crossover+int4": (350, 2, 1.3),
+    "gossip_pga": (250, 2, 8),
+    "gossip_pga+int4+delayed": (250, 2, 1.3),
     "gossip_aga": (250, 2, 8),
-    "gossip_aga+int4": (250, 4, 1.3),
-    "gossipgrad+int4": (460, 3, 9.3),
-    "gossip": (250, 5, 8),
-    "gossip+int4+delayed": (250, 3, 1.3),
+    "gossip_aga+int4": (250, 2, 1.3),
+    "gossipgrad+int4": (460, 2, 9.3),
+    "gossip": (250, 2, 8),
+    "gossip+int4+delayed": (250, 2, 1.3),
     "local_sgd": (250, 0, 0),
 }
 """Operations, waits, and PCIe bytes a weight. GossipGraD also sends Adam's state."""

@@ -191,14 +191,29 @@ class DeviceMemory(TorchMemory, Device):
 
     def sample(self, places: Sequence[Array]) -> Array:
         """See ``TorchMemory.sample``."""
-        fields = self.layout.fields
-        groups = [
-            *batches(range(len(fields)), lambda i: fields[i].size, lambda _: None, device.WIDE)
-        ]
-        event = self._queue(lambda: _to_host(self._sampled(places, groups)))
+        event = self._queue(lambda: _to_host(self._sampled_in_batches(places)))
         return np.array(event.wait().numpy())  # A copy that is kept need not be pinned.
 
+    def _sampled_in_batches(self, places: Sequence[Array]) -> torch.Tensor:
+        fields = self.layout.fields
+        groups = batches(range(len(fields)), lambda i: fields[i].size, lambda _: None, device.WIDE)
+        return self._sampled(places, [*groups])
+
+    def start_copy(self, tensor: torch.Tensor) -> Callable[[], Array]:
+        """Start to copy a tensor of the program's stream to the host; the result waits for it.
+
+        That wait does not block once the host has waited for any later work of the stream.
+        """
+        event = self.streams.here(lambda: _to_host(tensor).numpy())
+        return lambda: np.array(event.wait())
+
     # As a ``Device`` -------------------------------------------------------------------------
+
+    def start_sample(self, places: Sequence[Array]) -> Callable[[], Array]:
+        """See ``Device.start_sample``."""
+        if _in_background():  # The program's next kernels would not wait for the side stream.
+            return self.sample(places).copy
+        return self.start_copy(self._sampled_in_batches(places))
 
     def all_reduce_stages(self, buckets: Any, masses: Sequence[float], rms: Any) -> Any:
         """See ``Device.all_reduce_stages``."""

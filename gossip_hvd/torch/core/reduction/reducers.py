@@ -7,16 +7,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import torch
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.auto.candidates import LOSSY
 from gossip_hvd.buffer.layout import bucket_bytes
+from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.flights.backward import is_worth_predicting
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.waits import Calls, Facts
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.methods.host_allreduce import HostAllReduce
+from gossip_hvd.torch.core.device.device_memory import DeviceMemory
 from gossip_hvd.torch.core.operations.backend import horovod, watched
 from gossip_hvd.torch.core.operations.precision import host_float64
 from gossip_hvd.torch.core.reduction.replaced_gradients import average_over_all_ranks
@@ -185,31 +188,48 @@ class NodeLoss:
 
     It is reduced beside the gradients, so that a rank which is out of data, and takes part in every
     reduction, takes part in this one too; it counts for nothing, as one that reported nothing.
+    A loss on the model's GPU is read only then, since a wait before backward would idle the GPU.
     """
 
-    def __init__(self, reducers: Reducers) -> None:
-        self._reducers, self._name = reducers, f"{reducers.prefix}.loss"
-        self._total = torch.zeros(2, dtype=torch.float64, device="cpu")
+    def __init__(self, reducers: Reducers, model: Model) -> None:
+        self._reducers, self._model, self._name = reducers, model, f"{reducers.prefix}.loss"
+        self._unread: tuple[DeviceMemory, torch.Tensor] | None = None
+        self._total: Array = np.zeros(2)  # the sum of the losses, and their number
         self._handle: int | None = None
 
     def report(self, loss: float | torch.Tensor) -> None:
         """Keep this rank's for the next reduction; a later one takes its place."""
-        self._total = torch.ones(2, dtype=torch.float64, device="cpu")
+        self._unread, gpu = None, self._model.engine.device
         if not isinstance(loss, torch.Tensor):
-            loss = torch.tensor(loss, dtype=torch.float64, device="cpu")
-        self._total[0] = host_float64(loss)
+            self._keep(loss)
+        elif isinstance(gpu, DeviceMemory) and loss.device == gpu.streams.device:
+            wide = torch.promote_types(loss.dtype, torch.float32)
+            self._unread = gpu, loss.detach().reshape(()).to(wide, copy=True)
+        else:
+            self._keep(float(host_float64(loss)))
+
+    def _keep(self, loss: float) -> None:
+        self._total = np.array([loss, 1], np.float64)
+
+    def _read(self) -> None:
+        if self._unread:
+            (gpu, loss), self._unread = self._unread, None
+            copied = gpu.start_copy(loss)
+            self._keep(float(copied()))
 
     def begin(self) -> None:
         """Start to reduce what has been reported."""
         if self._reducers.process_set is not None:
             how = {"op": horovod.Sum, "process_set": self._reducers.process_set}
-            self._handle = horovod.allreduce_async_(self._total, name=self._name, **how)
+            self._read()
+            total = torch.from_numpy(self._total)
+            self._handle = horovod.allreduce_async_(total, name=self._name, **how)
 
     def mean(self) -> float | None:
         """Wait; None where no rank of the node has reported a loss since the last time."""
         if self._handle is not None:
             watched(self._handle, lambda: self._reducers.awaited("reduce the loss"))
             self._handle = None
-        total, ranks = self._total.tolist()
-        self._total = torch.zeros_like(self._total)
+        self._read()
+        (total, ranks), self._total = self._total.tolist(), np.zeros(2)
         return total / ranks if ranks else None

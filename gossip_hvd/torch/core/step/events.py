@@ -116,7 +116,7 @@ class Training:
         self._rates_before: list[float] = []  # learning rates when backward ended
         self._number = 0  # of the latest reduction, counted over all models
         self._reducers = Reducers(model, options.op)
-        self.loss = NodeLoss(self._reducers)
+        self.loss = NodeLoss(self._reducers, model)
         self.reduction = (
             DdpReduction(named, options, self._reducers, self, model, weakly(self._any_joined))
             if options.as_ddp or options.find_unused_parameters
@@ -183,6 +183,8 @@ class Training:
         # Before the wait for the node: a rank that trains other parameters sends other gradients.
         self.parameters.rebuild()
         self._reducers.calls.begun += 1
+        if not model.had_empty_round:
+            model.engine.before_reduced()
         if model.base_method.needs_loss and not (self.parameters.resting or model.spans_all_ranks):
             self.loss.begin()
 

@@ -96,7 +96,7 @@ def copied_together(inputs: Sequence[Inputs], weights: Sequence[torch.Tensor]) -
     for state in states:
         for name, value in state.items():
             if isinstance(value, torch.Tensor):
-                alike[name, value.dtype, value.device].append((state, name))
+                alike[is_elementwise(name, value), value.dtype, value.device].append((state, name))
     for entries in alike.values():
         originals = [state[name].detach().reshape(-1) for state, name in entries]
         copies = torch.split(torch.cat(originals), [*map(len, originals)])

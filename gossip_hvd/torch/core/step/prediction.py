@@ -10,6 +10,9 @@ A wrong prediction moves the nodes apart, so a step is predicted only after a *r
 did what a prediction would have said. A loop that edits weights, single gradients or the learning
 rate between backward and step, or leaves steps out, sends after the step, like ``"blocking"``. So
 does the rest of a gradient that is not finite, or far larger than the last ones.
+
+Whether a step was regular matters first in the next backward pass. So a GPU computes the comparison
+while the host goes on, and the host reads it then.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ import math
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import astuple, replace
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -45,13 +49,11 @@ from gossip_hvd.torch.core.step.predicted_step import (
     host_norms,
 )
 from gossip_hvd.torch.core.step.ready import ChunkContent, ReadyGradients
+from gossip_hvd.torch.core.step.regular_steps import Scaling, is_one, is_same_move
 from gossip_hvd.torch.core.step.step_inputs import StepInputs
 
 PREDICTED = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)
 """Their steps work element by element. A subclass may do anything."""
-
-ALIKE = 0.02
-"""Relative difference that rounding may cause, if gradients are multiplied after backward."""
 
 TURNS = 8
 """Steps in which each gradient and probe is compared once, in a loop that has been regular."""
@@ -79,6 +81,22 @@ def why_unpredicted(kind: type[torch.optim.Optimizer], timing: str | None, metho
     return ""
 
 
+class _Comparison(NamedTuple):
+    """What a GPU copies to the host after a step.
+
+    Attributes:
+        scaling: of that step's gradients.
+        copied: returns the numbers of ``scaling``, and the probes' old, predicted and new weights.
+        first_weight: the index at which those weights begin.
+        eps: the relative rounding error of those weights.
+    """
+
+    scaling: Scaling
+    copied: Callable[[], Array]
+    first_weight: int
+    eps: float
+
+
 class Predictions(ReadyGradients):
     """The ``Source`` of gossip; see ``ReadyGradients`` for the arguments after ``optimizer``.
 
@@ -104,7 +122,8 @@ class Predictions(ReadyGradients):
         self._looked_up, self._last_shard = set[int](), set[int]()  # fields
         self._tensors = StepInputs(optimizer, memory, parameters, elementwise=self.elementwise)
         self._probes: dict[int, Inputs] = {}
-        self._scale: float | None = None
+        self._scaling: Scaling | None = None
+        self._unjudged: _Comparison | None = None
         # The fields, gradients and versions that backward has left.
         self._left: tuple[list[int], list[weakref.ref[torch.Tensor]], list[int]] = [], [], []
         self._used: tuple[weakref.ref[torch.Tensor], int] | None = None
@@ -113,6 +132,7 @@ class Predictions(ReadyGradients):
 
     def saved(self) -> list[float]:
         """The trust, as plain numbers."""
+        self._judge_last_step()
         trust = replace(self.trust)
         if self._awaits_step:  # As the next backward would count it.
             trust.broken() if math.isfinite(self._square) else trust.overflowed()
@@ -121,13 +141,14 @@ class Predictions(ReadyGradients):
     def restore(self, saved: object) -> None:
         """Go on from the result of ``saved``; after anything else the next step blocks."""
         self.trust = Trust.restored(saved)
-        self._awaits_step = False
+        self._awaits_step, self._unjudged = False, None
 
     # During backward ---------------------------------------------------------------------------
 
     def begin(self) -> None:
         """See ``ReadyGradients.begin``."""
         super().begin()
+        self._judge_last_step()
         if self._awaits_step and math.isfinite(self._square):
             self._irregular("a backward pass had no step")
         elif self._awaits_step:  # A loss scaler has skipped it, and changes its scale.
@@ -208,14 +229,24 @@ class Predictions(ReadyGradients):
     def _measure(self, fields: list[int]) -> Event:
         """Let the GPU compute the norms of these gradients."""
         gradients = [self._gradients[i] for i in fields]
-        return self._queue_behind(fields, _copy_of_norms(gradients)).then(
+        event = self._queue_behind(
+            fields, lambda: compat.norms([*map(flat, gradients)]).to("cpu", non_blocking=True)
+        )
+        return event.then(
             lambda norms: self._measured.update(zip(fields, norms.tolist(), strict=True))
         )
+
+    def wait(self) -> None:
+        """Wait for the whole stream, so that ``Engine.before_reduced`` costs no second wait."""
+        if self._events and self._device:
+            self._events.close()
+            self._device.synchronize()
+        super().wait()
 
     def end(self, unsent_bytes: int) -> None:
         """Keep a few values, to see after the step whether it was regular."""
         self._probes = self._new_probes()
-        self._awaits_step, self._scale = True, None
+        self._awaits_step, self._scaling = True, None
         super().end(unsent_bytes)
         self._tensors.end()
 
@@ -247,7 +278,7 @@ class Predictions(ReadyGradients):
         self._square = math.inf
 
     def before_step(self) -> None:
-        """Find the number by which the program has multiplied the gradients, if there is one."""
+        """Measure the gradients again, since the program may have multiplied them."""
         fields = sorted(self._norms)
         if self._awaits_step and self.trust.scale == 1 and self._seem_unchanged():
             fields = self._in_turn(fields)  # A change through ``.data`` leaves the versions.
@@ -256,32 +287,41 @@ class Predictions(ReadyGradients):
         if not (self._awaits_step and present and len(present) == len(fields)):
             return
         present = self._memory.parts(fields, present)
-        before, now = [self._norms[i] for i in fields], self._norms_of(present)
-        scale = math.hypot(*now) / math.hypot(*before) if any(before) else self.trust.scale
         if (used := self._parameters[min(self._norms)].grad) is not None:
             self._used = weakref.ref(used), used._version
-        eps = max(torch.finfo(dtype).eps for dtype in {g.dtype for g in present})
-        if _is_one_factor(before, now, scale, eps):
-            # A fused optimizer divides by the loss scale itself.
-            self._scale = scale / float(getattr(self._optimizer.itself, "grad_scale", None) or 1)
+        self._scaling = Scaling(
+            [self._norms[i] for i in fields],
+            compat.norms([*map(flat, present)]) if self._device else host_norms(present),
+            getattr(self._optimizer.itself, "grad_scale", None),
+            max(torch.finfo(dtype).eps for dtype in {g.dtype for g in present}),
+            self.trust.scale,
+        )
 
     def _seem_unchanged(self) -> bool:
         fields, references, versions = self._left
         return self._are_unchanged(fields, [reference() for reference in references], versions)
 
     def after_step(self) -> None:
-        """Decide whether the next step is predicted."""
-        awaited, self._awaits_step, trust, scale = self._awaits_step, False, self.trust, self._scale
+        """Decide whether the next step is predicted, or let a GPU compute what that takes."""
+        awaited, self._awaits_step, scaling = self._awaits_step, False, self._scaling
         if not (awaited and self._norms):
             return
         if not math.isfinite(self._square):
-            trust.overflowed()
-        elif scale is None:
+            self.trust.overflowed()
+        elif scaling is not None and self._device:
+            self._unjudged = self._start_comparison(scaling)
+        else:
+            self._judge(None if scaling is None else scaling.factor(), self._as_predicted)
+
+    def _judge(self, scale: float | None, as_predicted: Callable[[float], bool]) -> None:
+        """Count the last step, before which the gradients were multiplied by ``scale``, if any."""
+        trust = self.trust
+        if scale is None:
             self._irregular(
                 "gradients were changed after backward, and not by one factor as in clipping by "
                 "norm"
             )
-        elif not self._as_predicted(scale):
+        elif not as_predicted(scale):
             self._irregular(self.MISPREDICTED)
         else:
             trust.count_regular_step(math.sqrt(self._square), scale)
@@ -289,15 +329,39 @@ class Predictions(ReadyGradients):
                 self._irregularity = ""
 
     def _as_predicted(self, scale: float) -> bool:
-        probes = list(self._probes.values())
-        before = torch.cat([flat(one.weights)[:VALUES] for one in probes])
-        unchanged = abs(scale - 1) < 1e-6
-        expected = self._stepped_probes(probes, 1.0 if unchanged else scale)
-        found = torch.cat([flat(self._weights(i))[:VALUES] for i in self._probes])
-        if unchanged:
+        probes, before, found = [*self._probes.values()], *self._probed_weights()
+        expected = self._stepped_probes(probes, 1.0 if is_one(scale) else scale)
+        if is_one(scale):
             return torch.equal(expected, found)
-        eps = max(torch.finfo(one.weights.dtype).eps for one in probes)
-        return _is_same_move(host_float64(torch.stack([before, expected, found])).numpy(), eps)
+        weights = host_float64(torch.stack([before, expected, found])).numpy()
+        return is_same_move(weights, _rounding_of(probes))
+
+    def _start_comparison(self, scaling: Scaling) -> _Comparison:
+        """Step the probes on a GPU, and start to copy them and the norms to the host, together."""
+        assert self._device is not None
+        probes, before, found = [*self._probes.values()], *self._probed_weights()
+        numbers, factor = scaling.on_gpu()
+        self._step.in_place([_scaled(one, factor) for one in probes], 1.0)
+        stepped = (one.weights for one in probes)
+        copied = self._device.start_copy(torch.cat([numbers, before, *stepped, found]))
+        return _Comparison(scaling, copied, len(numbers), _rounding_of(probes))
+
+    def _judge_last_step(self) -> None:
+        """Read a GPU's comparison, which the round of that step has waited for."""
+        if self._unjudged is None:
+            return
+        (scaling, copied, first_weight, eps), self._unjudged = self._unjudged, None
+        numbers, values = np.split(copied(), [first_weight])
+        _, expected, found = weights = values.reshape(3, -1)
+        self._judge(
+            scaling.with_numbers(numbers).factor(),
+            lambda c: np.array_equal(expected, found) if is_one(c) else is_same_move(weights, eps),
+        )
+
+    def _probed_weights(self) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the weights of the probes before the step, and the model's in their places."""
+        before = torch.cat([flat(one.weights)[:VALUES] for one in self._probes.values()])
+        return before, torch.cat([flat(self._weights(i))[:VALUES] for i in self._probes])
 
     def _stepped_probes(self, probes: Sequence[Inputs], scale: float) -> torch.Tensor:
         return self._step.stepped(probes, scale)
@@ -310,35 +374,13 @@ class Predictions(ReadyGradients):
                 "exact, and the next steps block; timing='blocking' never predicts."
             )
 
-    # The program's tensors ---------------------------------------------------------------------
 
-    def _norms_of(self, gradients: Sequence[torch.Tensor]) -> list[float]:
-        if self._device is None:
-            return host_norms(gradients)
-        return [*self._device.streams.here(_copy_of_norms(gradients)).wait().tolist()]
-
-
-def _copy_of_norms(gradients: Sequence[torch.Tensor]) -> Callable[[], torch.Tensor]:
-    """Return the work of a GPU that computes the norms of gradients and copies them to the host."""
-    return lambda: compat.norms([*map(flat, gradients)]).to("cpu", non_blocking=True)
+def _scaled(probe: Inputs, factor: torch.Tensor) -> Inputs:
+    """Multiply a probe's gradient by a number on the GPU, which must not be rounded to 16 bits."""
+    gradient = probe.gradient
+    wide = gradient.to(torch.promote_types(gradient.dtype, torch.float32))
+    return probe._replace(gradient=(wide * factor).to(gradient.dtype))
 
 
-def _is_one_factor(before: list[float], now: list[float], scale: float, eps: float) -> bool:
-    """Whether all norms are ``scale`` times what they were; one factor changes all or none."""
-    pairs = list(zip(before, now, strict=True))
-    if eps < 1e-6 and [a for a, b in pairs if 0 < a == b]:
-        return before == now
-    rounding = min(ALIKE, max(1e-4, 16 * eps))
-    floor = rounding * max(now)
-    fitting = [abs(b - scale * a) <= rounding * (b + floor) for a, b in pairs]
-    return all(fitting)
-
-
-def _is_same_move(weights: Array, eps: float) -> bool:
-    """Return whether a step is as predicted; the rows are the old, predicted and new weights."""
-    before, expected, found = weights
-    with np.errstate(invalid="ignore", over="ignore"):
-        error = np.maximum(abs(found - expected) - eps * abs(before), 0)[found != expected]
-        move = expected - before
-        move = move[np.isfinite(move)]
-        return bool(error @ error <= ALIKE**2 * (move @ move))
+def _rounding_of(probes: Sequence[Inputs]) -> float:
+    return max(torch.finfo(one.weights.dtype).eps for one in probes)

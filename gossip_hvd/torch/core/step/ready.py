@@ -103,10 +103,14 @@ class GradientEvents:
         """Return whether any stream may read this gradient; any thread may ask."""
         return (event := self._events.get(field)) is not None and event.done()
 
-    def wait(self) -> None:
-        """Block until all gradients are complete; the node has averaged them."""
+    def close(self) -> None:
+        """Queue the last event; the node has averaged all gradients."""
         self.add((), bool)
         self._close_group()
+
+    def wait(self) -> None:
+        """Block until all gradients are complete; see ``close``."""
+        self.close()
         for event in reversed([*self._events.values()]):  # One wait is enough.
             event.wait()
 
