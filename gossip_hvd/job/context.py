@@ -120,7 +120,7 @@ class Session:
         has_horovod: False if ``torch.distributed`` replaces it.
         accepts_loss: whether the user has chosen what follows the loss of a node.
         save_aside: saves the training beside the script's checkpoints, and returns the directory;
-            None until the script has restored or saved one.
+            None until the script has saved a checkpoint, or has tried to resume from one.
         status: what ``run`` shows of the job; None outside ``run``, and before the first model.
         error_at_the_end: what ``shutdown`` raises after it has ended the job.
         services: the state that features keep for this job, by its class; see ``service``.

@@ -13,7 +13,9 @@ from forked_machines import die, main, require, run_job, say
 
 from gossip_hvd.anywhere.rendezvous.lost_rows import NEAR
 from gossip_hvd.errors import PeerLostError
+from gossip_hvd.job import session
 from gossip_hvd.torch import ddp
+from gossip_hvd.torch.core.model import checkpoint
 
 KILLED, TERMINATED = -signal.SIGKILL, 143
 STEPS, LOST_IN, LATE = 60, 5, 6
@@ -106,6 +108,26 @@ def case_a_loop_that_saves_rarely_is_saved_where_it_does_not_resume_from():
     assert "saved/after-loss. To resume" in text
     assert "AssertionError" not in text
     assert LOST_IN < stays.said("rounds")[0] == len(stays.said("step")) <= LOST_IN + LATE
+
+
+def case_a_directory_that_was_only_loaded_from_gets_nothing():
+    def with_teacher(gossip, saves):
+        teacher = torch.nn.Linear(1, 1)
+        checkpoint.save_checkpoint("teacher", model=teacher, whole=False)
+        gossip.save_checkpoint("pretrained")
+        session.current().services.pop(checkpoint._SurestDirectory)  # as in a new job
+        assert gossip.restore("saved") is None
+        if saves:
+            gossip.save_checkpoint("saved")
+        assert gossip.restore("pretrained")
+        assert checkpoint.restore("teacher", model=teacher)
+        assert checkpoint.restore("absent", model=teacher) is None
+        return range(STEPS)
+
+    for saves in (False, True):
+        loop = partial(with_teacher, saves=saves)
+        ends = run_job(partial(train, loop=loop, saves_every=50))
+        assert "saved/after-loss. To resume" in require(ends, [1, KILLED])
 
 
 def case_a_wait_in_vain_ends_with_an_error():

@@ -13,6 +13,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
+from enum import IntEnum
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -51,6 +52,22 @@ PARTS = ("model", "optimizer", "gossip")
 
 ASIDE = "after-loss"
 """The folder, inside the script's directory, of what is saved when a machine is lost."""
+
+
+class _Use(IntEnum):
+    """What the script has done with a directory; a higher one more surely is this training's."""
+
+    LOADED = 1
+    FOUND_EMPTY = 2
+    SAVED = 3
+
+
+@dataclass
+class _SurestDirectory:
+    """The highest use that the script has made of any directory; ``ASIDE`` is in that one."""
+
+    use: _Use = _Use.LOADED
+
 
 Model = torch.nn.Module
 Optimizer = torch.optim.Optimizer
@@ -133,18 +150,23 @@ def save_checkpoint(
     others = other_optimizers(named[0].values(), named[1].values(), SAVE) if whole else {}
     targets = _with_others(named, others)
     path = _save(located(directory), targets, _trained(*named), extra, keep, drain)
-    _prepare_for_loss(located(directory), named)
+    _prepare_for_loss(located(directory), named, _Use.SAVED)
     if joins := _joins():
         parts = _parts(*targets)
         joins.admit(located(directory), lambda: [parts.collect(), extra, path.name])
     return path
 
 
-def _prepare_for_loss(directory: Path, named: Targets) -> None:
+def _prepare_for_loss(directory: Path, named: Targets, use: _Use) -> None:
     """Let the job save by itself if it must stop, in a folder that the script does not resume from.
 
     Only the script knows its ``extra``, so it would take such a checkpoint for another step's.
     """
+    surest = session.current().service(_SurestDirectory)
+    only_loads_models = use is not _Use.SAVED and named[0] and not named[1]  # as for a teacher
+    if only_loads_models or use < surest.use:
+        return
+    surest.use = use
     aside, count = directory.absolute() / ASIDE, len(named[0]) + len(named[1])
     models, optimizers = WeakValueDictionary(named[0]), WeakValueDictionary(named[1])
 
@@ -266,7 +288,7 @@ def restore_into(
         whole: whether to load optimizers that are not named.
     """
     given = named(None)
-    _prepare_for_loss(located(directory), given)
+    _prepare_for_loss(located(directory), given, _Use.LOADED)
     every = other_optimizers(given[0].values(), given[1].values(), RESTORE) if whole else {}
     # One that has stepped may be another training, which must not go back with this one.
     others = {n: one for n, one in every.items() if one.is_fresh or (given[1] and one.trains_named)}
@@ -291,6 +313,7 @@ def restore_into(
         load=lambda state, _: _load(state, targets),
     )
     if loaded is None:
+        _prepare_for_loss(located(directory), given, _Use.FOUND_EMPTY)
         return None
     party, found, state, merged = loaded
     rounds = {}
