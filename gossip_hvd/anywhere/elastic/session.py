@@ -9,7 +9,6 @@ from weakref import WeakValueDictionary
 
 from gossip_hvd import messages
 from gossip_hvd.anywhere.elastic.collectives import LastingCollectives
-from gossip_hvd.anywhere.elastic.detection import advise_sites
 from gossip_hvd.anywhere.elastic.job import (
     SHUFFLES,
     LastingJob,
@@ -41,7 +40,6 @@ from gossip_hvd.methods.support import why_no_node_loss
 from gossip_hvd.observe.observation import Observation, Wanted
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.topology.sites import AUTO
 
 REPORTS, WATCH = SHUFFLES - 1, SHUFFLES - 4
 """The channels of ``Session.reports`` and of the watchdog; ``new_nodes.py`` and
@@ -175,7 +173,6 @@ def lasting_session(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]
     world = LastingWorld(MPI, comm, job)
     collectives = LastingCollectives(world, job)
     collectives.require_equal(shared_facts())
-    advise_sites(world, job, wanted=arguments["sites"] == AUTO)
     view = job.operations.program_view  # A node may be lost before all have started.
     cluster = job.cluster(view, renumbered=True)
     session = LastingSession(

@@ -292,11 +292,6 @@ class Links:
             emulated = self._emulated.round_trip if self._emulated else 0.0
             return max(self._round_trips.values(), default=0.0) + emulated
 
-    def round_trips(self) -> dict[int, float]:
-        """The same for each peer of which the kernel has told it."""
-        with self._lock:
-            return dict(self._round_trips)
-
     def backlog(self) -> int:
         """Bytes that wait in the sockets to the ranks that are not excluded."""
         with self._lock:
