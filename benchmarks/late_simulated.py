@@ -28,8 +28,7 @@ from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport.simulated import Switchboard
-from gossip_hvd.transport.virtual_network import Callback, VirtualNetwork
+from benchmarks.virtual_network import TimedSwitchboard, Callback, VirtualNetwork
 
 Times = NDArray[np.float64]
 
@@ -169,7 +168,7 @@ class VirtualRun:
         weights = np.random.default_rng(job.seed).random(size * job.segments, np.float32)
         self.simulation.fill([weights] * job.nodes)
         self._network = _WatchedNetwork(cluster.nodes, job, self._wake)
-        self.board = Switchboard(cluster.size, slowest=0, network=self._network)
+        self.board = TimedSwitchboard(cluster.size, slowest=0, network=self._network)
         self.step_ends: list[list[float]] = [[] for _ in range(cluster.size)]
         self._tick = 0
         self._due: dict[int, set[int]] = defaultdict(set, {0: set(range(cluster.size))})

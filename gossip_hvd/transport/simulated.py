@@ -2,7 +2,6 @@
 
 The same engine runs over MPI and over this wire, so a simulation is not a second implementation.
 Each message is delivered after a random number of its receiver's tests, which depends on the seed.
-With a ``VirtualNetwork`` it also has to cross links with a bandwidth, a latency and a queue.
 
 Messages of one (sender, receiver, tag) keep their order, as MPI guarantees; they are numbered, so
 that this also holds when ``Faults`` duplicate or reorder them. A message that is dropped never
@@ -19,8 +18,6 @@ from dataclasses import dataclass, field
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.errors import PeerLostError
 from gossip_hvd.seeded_random import word
-from gossip_hvd.transport import EAGER, FAR
-from gossip_hvd.transport.virtual_network import VirtualNetwork
 
 Key = tuple[int, int, int]
 """Sender, receiver and tag."""
@@ -86,7 +83,7 @@ NONE = Faults()
 
 
 @dataclass(slots=True, eq=False)
-class _Message:
+class SentMessage:
     """A message under way: its bytes stay in the sender's buffer until it is delivered.
 
     Attributes:
@@ -94,22 +91,12 @@ class _Message:
         data: its bytes, as many as are left of them.
         delay: for how many tests of its receiver it is still under way.
         done: whether its sender may use the buffer again.
-        in_network: whether it is still crossing a ``VirtualNetwork``.
     """
 
     number: int
     data: Bytes
     delay: int
     done: bool = False
-    in_network: bool = False
-
-    def release_buffer(self) -> None:
-        """Complete the send before the delivery, as a socket does that has taken the bytes."""
-        self.data, self.done = self.data.copy(), True
-
-    def leave_network(self) -> None:
-        """Allow its delivery."""
-        self.in_network = False
 
 
 @dataclass(slots=True, eq=False)
@@ -130,27 +117,15 @@ class Switchboard:
         seed: decides how long every message is under way.
         slowest: a message waits for at most this many tests of its receiver.
         faults: the faults of messages.
-        network: makes messages take virtual time; None if they take none.
         sent: messages so far.
-        ended: ranks whose processes have ended; what they had sent still arrives.
-        apart: ranks that are cut off from all others; messages between the two groups wait.
-        reset: pairs of ranks whose connection is reset; messages wait until they have reconnected.
-        busy: ranks that do not poll, but whose processes are known to run.
-        excluded: a rank, and one without which it has continued; that one never learns of its end.
     """
 
     size: int
     seed: int = 0
     slowest: int = 4
     faults: Faults = NONE
-    network: VirtualNetwork | None = None
     sent: int = 0
-    ended: set[int] = field(default_factory=set)
-    busy: set[int] = field(default_factory=set)
-    apart: frozenset[int] = frozenset()
-    reset: set[frozenset[int]] = field(default_factory=set)
-    excluded: set[tuple[int, int]] = field(default_factory=set)
-    _messages: dict[Key, deque[_Message]] = field(default_factory=dict)
+    _messages: dict[Key, deque[SentMessage]] = field(default_factory=dict)
     _slots: dict[Key, deque[_Slot]] = field(default_factory=dict)
     _numbers: Counter[Key] = field(default_factory=Counter)
     _taken: Counter[Key] = field(default_factory=Counter)
@@ -162,12 +137,6 @@ class Switchboard:
         """The wire of one virtual rank; it is connected to those of the same channel."""
         return MemoryWire(rank, self, channel)
 
-    def reaches(self, rank: int, other: int) -> bool:
-        """Whether messages arrive between two ranks."""
-        if self.reset and frozenset((rank, other)) in self.reset:
-            return False
-        return (rank in self.apart) == (other in self.apart)
-
     def idle(self) -> bool:
         """True where no message is under way and no receive is open."""
         under_way = (
@@ -177,9 +146,9 @@ class Switchboard:
         )
         return not any(under_way) and not any(self._slots.values())
 
-    def _post(self, key: Key, data: Bytes) -> _Message:
+    def _post(self, key: Key, data: Bytes) -> SentMessage:
         """Send a message, with its fault if there is one."""
-        message = _Message(self._numbers[key], data, self._random.randint(0, self.slowest))
+        message = SentMessage(self._numbers[key], data, self._random.randint(0, self.slowest))
         self._numbers[key] += 1
         fate = self.faults.fate(self.sent)
         queue = self._messages.setdefault(key, deque())
@@ -193,27 +162,13 @@ class Switchboard:
         if fate in ("delay", "reorder"):
             message.delay += self.faults.lateness(self.sent)
         elif fate == "duplicate":
-            queue.append(_Message(message.number, data.copy(), message.delay))
+            queue.append(SentMessage(message.number, data.copy(), message.delay))
         elif fate == "truncate":
             message.data = data[: data.size // 2]
-        if self.network:
-            message.in_network = True
-            self.network.transmit(
-                *key[:2], data.nbytes, message.release_buffer, message.leave_network
-            )
         self.sent += 1
         return message
 
-    def _under_way(self, sender: int, receiver: int, channel: int) -> bool:
-        """Whether a message between two ranks has not been delivered."""
-        return any(
-            message.number >= self._taken[key]
-            for key, messages in self._messages.items()
-            if key[:2] == (sender, receiver) and key[2] // CHANNEL == channel
-            for message in messages
-        )
-
-    def _next(self, key: Key) -> _Message | None:
+    def _next(self, key: Key) -> SentMessage | None:
         """The next message in order; copies of earlier ones are dropped."""
         messages, number = self._messages.get(key), self._taken[key]
         if not messages or messages[0].number == number:
@@ -230,42 +185,15 @@ class MemoryWire:
     def __init__(self, rank: int, board: Switchboard, channel: int = 0) -> None:
         self.rank = rank
         self._board, self._channel = board, channel
-        self.round_trip = board.network.round_trip if board.network else 0.0
-        self.fragment = EAGER if self.round_trip >= FAR else 0
+        self.round_trip, self.fragment = 0.0, 0
 
     def backlog(self) -> int:
-        """Return the bytes that wait in the virtual network's sockets; 0 without a network."""
-        return self._board.network.backlog(self.rank) if self._board.network else 0
+        """Return 0, since there are no sockets."""
+        return 0
 
-    def send(self, peer: int, tag: int, data: Bytes) -> _Message:
+    def send(self, peer: int, tag: int, data: Bytes) -> SentMessage:
         """Put ``data`` on the way to ``peer``."""
         return self._board._post((self.rank, peer, self._channel * CHANNEL + tag), data)
-
-    def ended(self) -> frozenset[int]:
-        """The ranks that have ended, once all that they had sent has been received."""
-        board, me = self._board, self.rank
-        return frozenset(
-            rank
-            for rank in board.ended
-            if board.reaches(rank, me)
-            and (rank, me) not in board.excluded
-            and not board._under_way(rank, me, self._channel)
-        )
-
-    def take_running(self) -> frozenset[int]:
-        """The ranks that are known to run although they do not poll."""
-        return frozenset(rank for rank in self._board.busy if self._board.reaches(rank, self.rank))
-
-    def exclude(self, peer: int) -> None:
-        """Note that this rank continues without another, which must never learn of its end."""
-        self._board.excluded.add((self.rank, peer))
-
-    def close(self) -> None:
-        """Release all buffers; what has been sent still arrives."""
-        for key, messages in self._board._messages.items():
-            if key[0] == self.rank and key[2] // CHANNEL == self._channel:
-                for message in messages:
-                    message.data = message.data.copy()
 
     def receive(self, peer: int, tag: int, data: Bytes) -> _Slot:
         """Open a receive of exactly ``data.nbytes`` from ``peer``."""
@@ -273,7 +201,7 @@ class MemoryWire:
         self._board._slots.setdefault(slot.key, deque()).append(slot)
         return slot
 
-    def test(self, handles: list[_Message | _Slot]) -> list[int]:
+    def test(self, handles: list[SentMessage | _Slot]) -> list[int]:
         """Deliver what has arrived, and return the positions of the complete handles."""
         under_way = self._board._messages
         for handle in handles:
@@ -284,7 +212,7 @@ class MemoryWire:
     def _deliver(self, slot: _Slot) -> None:
         board, slots = self._board, self._board._slots[slot.key]
         message = board._next(slot.key) if slots[0] is slot else None
-        if message is None or message.in_network or not board.reaches(slot.key[0], slot.key[1]):
+        if message is None:
             return
         if message.delay > 0:
             message.delay -= 1
@@ -300,6 +228,6 @@ class MemoryWire:
         messages = board._messages[slot.key]
         messages.remove(message)
         if not messages:
-            del board._messages[slot.key]  # ``_under_way`` looks at all that are left.
+            del board._messages[slot.key]
         board._taken[slot.key] += 1
         slots.popleft()

@@ -11,7 +11,7 @@ from virtual_steps import TimedJob
 
 from gossip_hvd.auto import probing
 from gossip_hvd.methods import Sparse
-from gossip_hvd.transport import virtual_network
+from benchmarks import virtual_network
 
 pytestmark = pytest.mark.slow
 

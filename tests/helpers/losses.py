@@ -23,7 +23,7 @@ from gossip_hvd.anywhere.elastic.ballot import room_for
 from gossip_hvd.anywhere.elastic.service import Membership, Pace
 from gossip_hvd.anywhere.elastic.view import Position, View
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport.simulated import Switchboard
+from lossy_board import LossySwitchboard
 
 PACE = Pace(heartbeat=10, patience=100, turn=60, isolation=1500)
 """In turns of the simulation. In one turn, every rank that is not stopped is polled once."""
@@ -60,7 +60,7 @@ class Job:
         self.planned_resets: list[tuple[int, float]] = []
         self.silent_after_reset = False
         self._unfired: dict[frozenset[int], float] = {}
-        self.board = Switchboard(self.cluster.size, seed=self.seed)
+        self.board = LossySwitchboard(self.cluster.size, seed=self.seed)
         first = View(0, self.cluster.nodes)
         self.position = {rank: Position() for rank in first.ranks}
         self.members = {

@@ -27,8 +27,9 @@ from gossip_hvd.methods.drift_correction import DriftCorrection
 from gossip_hvd.methods.plan import GRADIENTS, VARIANCE, WEIGHTS
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.recorder import Recorder
-from gossip_hvd.transport.simulated import CHANNEL, Switchboard
-from gossip_hvd.transport.virtual_network import VirtualNetwork
+from gossip_hvd.transport.simulated import CHANNEL
+from lossy_board import LossySwitchboard
+from benchmarks.virtual_network import VirtualNetwork
 
 TICK = 0.01
 """Seconds between two polls of a rank."""
@@ -82,7 +83,7 @@ class TolerantJob:
         self.network = VirtualNetwork(self.nodes, 12.5e6, round_trip or 0.0)
         timed = round_trip is not None
         network, slowest = (self.network, 0) if timed else (None, 2)
-        self.board = Switchboard(starts[-1], seed, slowest, network=network)
+        self.board = LossySwitchboard(starts[-1], seed, slowest, network=network)
         self.steps, self.ticks, self._draw = steps, 0, random.Random(seed)
         self._seed, self._compute, self._wire_dtype = seed, compute, wire_dtype
         self.ends, self.weights, self.shared = (defaultdict(list) for _ in range(3))

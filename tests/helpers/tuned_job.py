@@ -20,8 +20,7 @@ from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, plain_name
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport.simulated import Switchboard
-from gossip_hvd.transport.virtual_network import VirtualNetwork
+from benchmarks.virtual_network import TimedSwitchboard, VirtualNetwork
 
 BOTH = ExchangeConfig("auto", "auto")
 RECIPE = ExchangeConfig("auto", "auto", "auto")
@@ -103,7 +102,7 @@ class TunedJob:
         for slot in slots:  # Empty blocks would not travel.
             self.simulation.fill(self.simulation.nodes(), slot)
         board, clock = (
-            Switchboard(cluster.size, slowest=0, network=self.network),
+            TimedSwitchboard(cluster.size, slowest=0, network=self.network),
             self.network.clock,
         )
         self.engines = self.simulation.engines

@@ -15,8 +15,7 @@ from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
-from gossip_hvd.transport.simulated import Switchboard
-from gossip_hvd.transport.virtual_network import VirtualNetwork
+from benchmarks.virtual_network import TimedSwitchboard, VirtualNetwork
 
 POLL_INTERVAL = 1e-3
 """Seconds between two polls of a rank, as in ``engine.progress``."""
@@ -112,7 +111,7 @@ class TimedJob:
         simulation = Simulation(cluster, method, Layout.blocks(fields), **options)
         simulation.fill([[1.0]] * len(cluster.nodes), GRADIENTS)  # Empty blocks would not travel.
         network = VirtualNetwork(cluster.nodes, self.bandwidth, self.round_trip)
-        board = Switchboard(size, slowest=0, network=network)
+        board = TimedSwitchboard(size, slowest=0, network=network)
         for engine in simulation.engines if method.tunes(simulation.engines[0].state) else ():
             engine.tuner = Tuner(ratio=RatioTuner(say), timer=RoundTimer(network.clock))
             engine.tuner.restart(engine.rounds)

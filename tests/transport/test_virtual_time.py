@@ -16,7 +16,7 @@ from gossip_hvd.allreduce.buckets import Buckets
 from gossip_hvd.engine.gradient_mean import GradientMean
 from gossip_hvd.transport import EAGER, FAR, estimator, flows, traffic
 from gossip_hvd.transport.exchange import Exchange
-from gossip_hvd.transport.virtual_network import VirtualNetwork
+from benchmarks.virtual_network import VirtualNetwork
 
 TWO = TimedJob(jitter=0.05, warm_up=2, steps=3, polling_thread=True)
 FOUR = replace(TWO, nodes=4)

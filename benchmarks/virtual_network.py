@@ -20,7 +20,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from gossip_hvd.transport import EAGER
+from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.transport import EAGER, FAR
+from gossip_hvd.transport.simulated import Key, MemoryWire, SentMessage, Switchboard
 
 PACKET_BYTES = 1 << 14
 
@@ -148,3 +150,45 @@ class VirtualNetwork:
         if on_arrival:
             self._schedule(end + self.round_trip / 2, on_arrival)
         self._schedule(end + self.round_trip, partial(self._send_packets, sender, receiver, nbytes))
+
+
+@dataclass
+class TimedSwitchboard(Switchboard):
+    """A switchboard whose messages cross a ``network``; without one they take no time."""
+
+    network: VirtualNetwork | None = None
+    _crossing: set[SentMessage] = field(default_factory=set)
+
+    def wire(self, rank: int, channel: int = 0) -> TimedWire:
+        """Return the wire of one virtual rank."""
+        return TimedWire(rank, self, channel)
+
+    def _post(self, key: Key, data: Bytes) -> SentMessage:
+        message = super()._post(key, data)
+
+        def release_buffer() -> None:  # as a socket does that has taken the bytes
+            message.data, message.done = message.data.copy(), True
+
+        if self.network:
+            self._crossing.add(message)
+            arrive = partial(self._crossing.remove, message)
+            self.network.transmit(*key[:2], data.nbytes, release_buffer, arrive)
+        return message
+
+    def _next(self, key: Key) -> SentMessage | None:
+        message = super()._next(key)
+        return None if message in self._crossing else message
+
+
+class TimedWire(MemoryWire):
+    """One rank's end of a ``TimedSwitchboard``, with its network's round trip and backlog."""
+
+    def __init__(self, rank: int, board: TimedSwitchboard, channel: int = 0) -> None:
+        super().__init__(rank, board, channel)
+        self._network = board.network
+        self.round_trip = board.network.round_trip if board.network else 0.0
+        self.fragment = EAGER if self.round_trip >= FAR else 0
+
+    def backlog(self) -> int:
+        """Return the bytes that wait in this rank's sockets."""
+        return self._network.backlog(self.rank) if self._network else 0
