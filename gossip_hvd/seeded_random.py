@@ -84,8 +84,8 @@ def words(seed: int, round: int, segments: Sequence[int], count: int, start: int
     """
     keys = np.array(segments, dtype=np.uint64)
     keys += _round_key(seed, round)
-    _mix_in_place(keys)
-    return _mix_in_place(keys[:, None] + _steps(start, count))
+    mix_in_place(keys)
+    return mix_in_place(keys[:, None] + _steps(start, count))
 
 
 def uniform_integers(
@@ -107,14 +107,6 @@ def permutations(n: int, seed: int, round: int, segments: Sequence[int]) -> Inte
     other bits, and then keep their order, with probability < n^2 / 2^(65-b) (2^-35 for n = 1024).
     """
     return _ranked(words(seed, round, segments, n))
-
-
-def permutation(n: int, seed: int, round: int, segment: int = 0) -> list[int]:
-    """One uniform random permutation of range(n), computed without numpy; see `permutations`."""
-    low = (n - 1).bit_length()
-    base = key(seed, round, segment)
-    ranks = [mix(base + (label + 1) * GAMMA) >> low for label in range(n)]
-    return sorted(range(n), key=ranks.__getitem__)
 
 
 def derangements(n: int, seed: int, round: int, segments: Sequence[int]) -> Integers:
@@ -143,11 +135,6 @@ def derangements(n: int, seed: int, round: int, segments: Sequence[int]) -> Inte
     return found
 
 
-def derangement(n: int, seed: int, round: int, segment: int = 0) -> list[int]:
-    """One uniform random derangement of range(n); see `derangements`."""
-    return [int(label) for label in derangements(n, seed, round, (segment,))[0]]
-
-
 def _round_key(seed: int, round: int) -> int:
     """The part of the key that all segments of a round share; `int` prevents numpy's overflow."""
     return (mix(mix(int(seed) + GAMMA) + GAMMA + int(round)) + GAMMA) & MASK
@@ -158,7 +145,7 @@ def _require_bound(bound: int) -> None:
         raise ConfigError(f"a bound for random integers must be in 1 .. 2^32 - 1, got {bound}")
 
 
-def _mix_in_place(drawn: Words) -> Words:
+def mix_in_place(drawn: Words) -> Words:
     """`mix` on every element, overwriting the array."""
     drawn ^= drawn >> 30
     drawn *= MIX_1

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from single_draws import derangement, permutation
 from gossip_hvd import seeded_random
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.topology import TOPOLOGIES
@@ -28,8 +29,8 @@ def computed() -> dict[str, object]:
     return {
         "words": [[str(seeded_random.word(*at, index)) for index in range(3)] for at in ADDRESSES],
         "integers": [seeded_random.uniform_integer(1000, *at, index=5) for at in ADDRESSES],
-        "permutations": [seeded_random.permutation(7, *at) for at in ADDRESSES],
-        "derangements": [seeded_random.derangement(5, *at) for at in ADDRESSES],
+        "permutations": [permutation(7, *at) for at in ADDRESSES],
+        "derangements": [derangement(5, *at) for at in ADDRESSES],
         # Node 3 of 8: the peers from which it receives and to which it sends, in three rounds.
         "plans": {
             name: [
@@ -88,7 +89,7 @@ def test_vectorised_permutations_are_the_scalar_ones(
     n: int, seed: int, round: int, segments: list[int]
 ) -> None:
     many = seeded_random.permutations(n, seed, round, segments)
-    assert many.tolist() == [seeded_random.permutation(n, seed, round, s) for s in segments]
+    assert many.tolist() == [permutation(n, seed, round, s) for s in segments]
     assert (np.sort(many, axis=1) == np.arange(n)).all()
 
 
@@ -98,7 +99,7 @@ def test_derangements_do_not_depend_on_company(
     n: int, seed: int, round: int, segments: list[int]
 ) -> None:
     many = seeded_random.derangements(n, seed, round, segments)
-    assert many.tolist() == [seeded_random.derangement(n, seed, round, s) for s in segments]
+    assert many.tolist() == [derangement(n, seed, round, s) for s in segments]
     assert (np.sort(many, axis=1) == np.arange(n)).all()
     assert (many != np.arange(n)).all()
 
@@ -119,12 +120,12 @@ def test_a_derangement_is_the_first_attempt_without_fixed_point(
             if all(order[i] != i for i in range(n)):
                 break
             attempt += 1
-        assert seeded_random.derangement(n, seed, 8, segment) == order
+        assert derangement(n, seed, 8, segment) == order
 
 
 def test_any_round_directly() -> None:
-    in_order = [seeded_random.permutation(9, 5, round) for round in range(40)]
-    backwards = [seeded_random.permutation(9, 5, round) for round in reversed(range(40))]
+    in_order = [permutation(9, 5, round) for round in range(40)]
+    backwards = [permutation(9, 5, round) for round in reversed(range(40))]
     assert in_order == backwards[::-1]
     assert len({tuple(order) for order in in_order}) == 40
 
@@ -145,7 +146,7 @@ def test_impossible_bounds_are_refused(bound: int) -> None:
 
 def test_one_node_has_no_derangement() -> None:
     with pytest.raises(ConfigError, match="does not exist"):
-        seeded_random.derangement(1, 0, 0)
+        derangement(1, 0, 0)
 
 
 def test_every_bit_is_fair_and_neighbours_are_independent() -> None:

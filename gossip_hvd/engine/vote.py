@@ -114,12 +114,9 @@ def largest_everywhere(
 ) -> Generator[Subject, None, list[float]]:
     """The largest of each number over all ranks: the lowest collects them, and answers."""
     yield from ctx.late_sends.finish()  # It is a barrier, after which callers use old tags again.
-    root, *others = sorted(rank for node in ctx.nodes for rank in node)
-    children, parent = (others, []) if ctx.rank == root else ([], [root])
     numbers, tag = np.array(mine, np.float64), tag_of("vote", sequence, 1)
     agreement = Agreement(ctx, sequence, purpose, in_node=False)
-    yield from agreement.largest(numbers, tag, children, parent)
-    yield from agreement.largest(numbers, tag, parent, children)
+    yield from largest_by_root(ctx, agreement, numbers, tag)
     return [float(number) for number in numbers]
 
 

@@ -10,6 +10,7 @@ from itertools import permutations
 import numpy as np
 import pytest
 
+from single_draws import permutation
 from gossip_hvd import seeded_random
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.topology import (
@@ -268,7 +269,7 @@ def test_rotation_relabels_each_sweep_and_repeats() -> None:
     rotated, plain = Rotated(), Dissemination()
     sweeps = []
     for sweep in range(n + 1):
-        order = seeded_random.permutation(n, 4, sweep % n)
+        order = permutation(n, 4, sweep % n)
         for t in range(sweep * tau, sweep * tau + tau):
             for place in range(n):
                 ours = rotated.peers(order[place], n, 4, t)

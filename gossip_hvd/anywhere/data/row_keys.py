@@ -19,6 +19,8 @@ import torch
 from numpy.typing import NDArray
 from torch.utils.data import ConcatDataset, Dataset, Subset
 
+from gossip_hvd.seeded_random import GAMMA, mix_in_place
+
 Keys = NDArray[np.uint64]
 
 MOST_KEYS = 2**21
@@ -145,7 +147,4 @@ def _hash_name(name: object) -> int:
 
 def _mix(keys: Keys) -> Keys:
     """Hash each key by SplitMix64."""
-    mixed = keys + np.uint64(0x9E3779B97F4A7C15)
-    mixed = (mixed ^ (mixed >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-    mixed = (mixed ^ (mixed >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    return mixed ^ (mixed >> np.uint64(31))
+    return mix_in_place(keys + np.uint64(GAMMA))

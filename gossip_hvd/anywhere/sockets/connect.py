@@ -392,29 +392,23 @@ def connect_all(
     job: int,
     patience: float,
     listener: socket.socket | Server,
-    first: int = 0,
-    timeout: float = TIMEOUT,
 ) -> Mesh:
     """Connect this rank with all others; every rank must call.
 
     Args:
-        rank: this one; here ranks count from 0.
+        rank: this one.
         addresses: of every rank, by rank.
         job: a number that only the ranks of this job know.
         patience: seconds after which all ranks must be connected.
         listener: listens at this rank's address; see ``listen``. It is taken over.
-        first: the number of rank 0 in the result. The ranks of a node that joins later do not count
-            from 0 in the job.
-        timeout: seconds for which a peer may be silent later on.
 
     Raises:
         PeerLostError: names the ranks that are not connected.
     """
-    mesh = Mesh(first + rank, dict(enumerate(addresses, first)), job, listener, timeout)
-    missing = [peer - first for peer in mesh.wait_for_peers(patience)]
-    if missing:
+    mesh = Mesh(rank, dict(enumerate(addresses)), job, listener)
+    if missing := mesh.wait_for_peers(patience):
         mesh.close()
-        names = ", ".join(f"{r} at {mesh.attempts(first + r)}" for r in missing)
+        names = ", ".join(f"{r} at {mesh.attempts(r)}" for r in missing)
         raise PeerLostError(
             f"rank {rank} has waited {patience:.0f} s for a connection to ranks {names}. Are their "
             f"programs running, and can they reach {addresses[rank][0]}, port {addresses[rank][1]}?"
