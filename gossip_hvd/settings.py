@@ -199,7 +199,7 @@ VARIABLES: dict[str, Variable] = {
         _name_of(LEVELS, trace="debug", warn="warning", critical="error", fatal="error"),
         None,
         f"one of {', '.join(LEVELS)}",
-        "level of the logger gossip_hvd; warning hides the line after the first rounds",
+        "level of the logger gossip_hvd; warning hides the lines on what the job chooses",
         LEVELS,
     ),
     "CHECKS": Variable(

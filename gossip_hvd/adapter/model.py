@@ -20,7 +20,6 @@ from gossip_hvd.adapter.checks.one_model import MergedWeights, forget_merges
 from gossip_hvd.adapter.effects import COMPRESSORS, Arguments
 from gossip_hvd.adapter.engine_factory import EngineFactory, GossipSupport
 from gossip_hvd.adapter.first_meeting import FirstMeeting, is_broadcast_announced
-from gossip_hvd.adapter.first_rounds import FirstRounds
 from gossip_hvd.adapter.host_reduction import HostReduction
 from gossip_hvd.adapter.options import DEFAULT, EngineOptions
 from gossip_hvd.adapter.skipped_steps import SkippedSteps
@@ -43,7 +42,6 @@ from gossip_hvd.failures.interrupts import put_off
 from gossip_hvd.failures.waits import while_waiting
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.job.context import Session
-from gossip_hvd.job.first_lines import tell_first_rounds
 from gossip_hvd.job.session import shut_down_first_at_exit
 from gossip_hvd.methods import AllReduce, Method
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
@@ -117,7 +115,6 @@ class Model:
 
     _built: Engine | None = None
     _skipped_steps: SkippedSteps | None = None
-    _first_rounds: FirstRounds | None = None  # until rank 0 has told their bytes
     _error: BaseException | None = None  # what has ended an operation half-way
     _interrupted: Operation | None = None
     _aside: Operation | None = None  # see ``overdue_aside``
@@ -337,8 +334,6 @@ class Model:
         if self.callbacks.allows_background_round is not None:
             self._skipped_steps = SkippedSteps(self, self.callbacks.allows_background_round)
         if not (self.session.world.rank or self.engine.alone):
-            if not self.options.is_auto_method:  # That reports the times of its steps instead.
-                self._first_rounds = FirstRounds()
             self.factory.warn_of_options(layout, delegated=self.delegated)
 
     def _limit_choice(self, layout: Layout) -> None:
@@ -627,11 +622,6 @@ class Model:
             current.observation.ran(engine)
         if engine.number > number and self.method.needs.drifts:
             current.replicas.mark_apart(self.merging)
-        if self._first_rounds is not None:
-            sentence = self._first_rounds.sentence(engine, len(current.watch.activity.recorders))
-            if sentence and not self.skipped:
-                tell_first_rounds(sentence)
-                self._first_rounds = None
         self.callbacks.after_rounds()
 
     @property

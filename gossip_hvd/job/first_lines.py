@@ -88,9 +88,3 @@ class Start(NamedTuple):
         )
         give = messages.warn if self.loud else messages.inform
         give("training starts", " ".join(filter(None, sentences)), where="rank_0", once=True)
-
-
-def tell_first_rounds(sentence: str) -> None:
-    """Tell on rank 0 how the first rounds of the job's first model went."""
-    if not is_under_run():  # ``run`` has its status line.
-        messages.inform("first rounds", sentence, where="rank_0", once=True)

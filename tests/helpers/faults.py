@@ -31,10 +31,7 @@ from faults_signals import PAUSE, SIGNALS
 
 AWC = "options={'timing': 'awc'}"
 
-UNSAID = (
-    r"^fault at [0-9.]+\s*gossip_hvd: training starts on 2 nodes [^\n]*\s*"
-    r"(gossip_hvd: each node sends .* in a step\.\s*)?$"
-)
+UNSAID = r"^fault at [0-9.]+\s*gossip_hvd: training starts on 2 nodes [^\n]*\s*$"
 """The output if the launcher itself receives the signal: no process prints a reason."""
 
 FAULTS: tuple[Fault, ...] = (
