@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from benchmarks.delays import delays
+from benchmarks.virtual_network import Callback, TimedSwitchboard, VirtualNetwork
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.buffer.layout import Chunk, Field, Layout
 from gossip_hvd.buffer.memory import Bytes, Memory
@@ -28,7 +29,6 @@ from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
-from benchmarks.virtual_network import TimedSwitchboard, Callback, VirtualNetwork
 
 Times = NDArray[np.float64]
 

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-
 from single_draws import derangement, permutation
+
 from gossip_hvd import seeded_random
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.topology import TOPOLOGIES

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 from virtual_steps import TimedJob
 
+from benchmarks import virtual_network
 from gossip_hvd.auto import probing
 from gossip_hvd.methods import Sparse
-from benchmarks import virtual_network
 
 pytestmark = pytest.mark.slow
 

@@ -19,11 +19,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from lossy_board import LossySwitchboard
+
 from gossip_hvd.anywhere.elastic.ballot import room_for
 from gossip_hvd.anywhere.elastic.service import Membership, Pace
 from gossip_hvd.anywhere.elastic.view import Position, View
 from gossip_hvd.topology.nodes import Cluster
-from lossy_board import LossySwitchboard
 
 PACE = Pace(heartbeat=10, patience=100, turn=60, isolation=1500)
 """In turns of the simulation. In one turn, every rank that is not stopped is polled once."""

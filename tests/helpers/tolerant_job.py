@@ -12,8 +12,10 @@ from collections import defaultdict
 from itertools import accumulate
 
 import numpy as np
+from lossy_board import LossySwitchboard
 from virtual_steps import UnchangedValues
 
+from benchmarks.virtual_network import VirtualNetwork
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.anywhere.elastic.engine import ElasticNodes
 from gossip_hvd.anywhere.elastic.kept_state import KeepingNodes
@@ -28,8 +30,6 @@ from gossip_hvd.methods.plan import GRADIENTS, VARIANCE, WEIGHTS
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport.recorder import Recorder
 from gossip_hvd.transport.simulated import CHANNEL
-from lossy_board import LossySwitchboard
-from benchmarks.virtual_network import VirtualNetwork
 
 TICK = 0.01
 """Seconds between two polls of a rank."""

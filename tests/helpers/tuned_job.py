@@ -7,6 +7,7 @@ from collections import Counter
 import numpy as np
 from virtual_steps import FORWARD, UnchangedValues
 
+from benchmarks.virtual_network import TimedSwitchboard, VirtualNetwork
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.auto.candidates import ExchangeConfig
 from gossip_hvd.auto.model_group import JobTuners
@@ -20,7 +21,6 @@ from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, plain_name
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
-from benchmarks.virtual_network import TimedSwitchboard, VirtualNetwork
 
 BOTH = ExchangeConfig("auto", "auto")
 RECIPE = ExchangeConfig("auto", "auto", "auto")

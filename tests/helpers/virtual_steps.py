@@ -6,6 +6,7 @@ import random
 from dataclasses import dataclass, field
 from typing import Any
 
+from benchmarks.virtual_network import TimedSwitchboard, VirtualNetwork
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.auto.ratio_tuner import RatioTuner
 from gossip_hvd.auto.step_times.round_timer import RoundTimer
@@ -15,7 +16,6 @@ from gossip_hvd.methods import method_of
 from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.topology.nodes import Cluster
-from benchmarks.virtual_network import TimedSwitchboard, VirtualNetwork
 
 POLL_INTERVAL = 1e-3
 """Seconds between two polls of a rank, as in ``engine.progress``."""

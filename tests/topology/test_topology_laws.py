@@ -9,8 +9,8 @@ from itertools import permutations
 
 import numpy as np
 import pytest
-
 from single_draws import permutation
+
 from gossip_hvd import seeded_random
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.topology import (

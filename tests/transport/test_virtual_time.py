@@ -12,11 +12,11 @@ from dataclasses import replace
 import pytest
 from virtual_steps import TimedJob
 
+from benchmarks.virtual_network import VirtualNetwork
 from gossip_hvd.allreduce.buckets import Buckets
 from gossip_hvd.engine.gradient_mean import GradientMean
 from gossip_hvd.transport import EAGER, FAR, estimator, flows, traffic
 from gossip_hvd.transport.exchange import Exchange
-from benchmarks.virtual_network import VirtualNetwork
 
 TWO = TimedJob(jitter=0.05, warm_up=2, steps=3, polling_thread=True)
 FOUR = replace(TWO, nodes=4)
