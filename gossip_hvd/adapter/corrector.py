@@ -30,7 +30,7 @@ class Corrector(Subscriber):
 
     def start(self) -> bool:  # noqa: D102
         model = model_of(self.sampler)
-        return bool(model and model.corrects_lr) and self.sampler.speaks_for_node
+        return bool(model and model.traits.corrects_lr) and self.sampler.speaks_for_node
 
     def is_due(self) -> bool:  # noqa: D102
         engine = self.sampler.engine

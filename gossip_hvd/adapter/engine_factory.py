@@ -1,4 +1,4 @@
-"""Builds the engine of a model from its options, and chooses the tuner."""
+"""Builds the engine of a model from its options, with a tuner that chooses what they allow."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ import itertools
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from gossip_hvd import messages
 from gossip_hvd.adapter import effects
 from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.auto.candidates import QUANTIZED, ExchangeConfig, HostLibrary, candidates
+from gossip_hvd.auto.candidates import ALL_REDUCES, LOSSY, QUANTIZED, ExchangeConfig, HostLibrary, candidates, rounding_float64, ruled_out_by_default
 from gossip_hvd.auto.choices import FEW
 from gossip_hvd.auto.evidence import EvidenceRecord
 from gossip_hvd.auto.guards.rounding import RoundingGuard
-from gossip_hvd.auto.messages import METHOD_AUTO, RECIPE_AUTO, THE_JOB
+from gossip_hvd.auto.messages import METHOD_AUTO, NO_METHOD, RECIPE_AUTO, THE_JOB
 from gossip_hvd.auto.model_group import JobTuners
 from gossip_hvd.auto.ratio_tuner import RatioTuner
 from gossip_hvd.auto.savings import Savings
@@ -34,7 +34,7 @@ from gossip_hvd.job.context import Session
 from gossip_hvd.job.transfers import report_transfer_once
 from gossip_hvd.methods import Method
 from gossip_hvd.methods.plan import of_method, plain_name
-from gossip_hvd.methods.recipes import AUTO
+from gossip_hvd.methods.recipes import AUTO, BASELINE
 from gossip_hvd.settings import setting
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.transport import Wire
@@ -44,18 +44,6 @@ _tuners: JobTuners[Tuner] = JobTuners()
 _numbers = itertools.count()
 
 
-class GossipSupport(NamedTuple):
-    """What ``method="auto"`` must know of an adapter, to decide whether the job may gossip.
-
-    Attributes:
-        overlaps: whether gossip could send during backward.
-        host: returns the library that can average over all ranks; None if none can.
-    """
-
-    overlaps: bool
-    host: Callable[[], HostLibrary | None] = lambda: None
-
-
 class EngineFactory:
     """Builds the engines of one model, which share a wire. All ranks must create it together.
 
@@ -63,6 +51,7 @@ class EngineFactory:
         current: the running session.
         method, options, arguments, sharded: as for ``Model``.
         record: gets the events of all these engines.
+        host: returns the library that can average over all ranks; None if none can.
         corrected_model: the model's number if ``lr_correction`` is on, and otherwise None.
 
     Attributes:
@@ -78,12 +67,13 @@ class EngineFactory:
         options: EngineOptions,
         arguments: effects.Arguments,
         record: Recorder,
+        host: Callable[[], HostLibrary | None],
         *,
         sharded: bool,
         corrected_model: int | None,
     ) -> None:
         self._session, self._method, self._options = current, method, options
-        self._arguments, self._record = arguments, record
+        self._arguments, self._record, self._host = arguments, record, host
         self._sharded, self._corrected_model = sharded, corrected_model
         self._number = next(_numbers)
         self._new_engine = current.add_model(method, options.nan_policy)
@@ -112,6 +102,43 @@ class EngineFactory:
     def _why_no_merge(self) -> str:
         return self.facts.why_no_merge()
 
+    def limit_choice(self, layout: Layout) -> None:
+        """Keep a job that chooses its method to what its options and its compressor allow."""
+        name, evidence, limit = self._arguments.compression, self.evidence, self._options.limit
+        if not self._options.is_auto_method or self._session.roster.stays_alone:
+            return
+        if limit == BASELINE:
+            evidence.impose(self._all_but_first_choice)
+        elif limit:
+            evidence.impose(ruled_out_by_default(len(self._session.cluster.nodes)))
+            evidence.impose(rounding_float64(layout), "the model has gradients in float64")
+        if limit:
+            evidence.bar_gossip("" if limit == BASELINE else NO_METHOD)
+        if name in effects.COMPRESSORS.values():
+            return
+        if self._host() is None:  # That alone sums what such a class makes.
+            raise ConfigError(
+                f"this job cannot apply the compression {name} between nodes, since Horovod's "
+                "all-reduce does not connect them, as on an emulated link or under fault "
+                "tolerance. Leave it out, and the job compresses by itself; or name a method, "
+                "which applies it to each node's mean. If only a long round trip is the cause, "
+                "set GOSSIP_HVD_SCOPE=world."
+            )
+        cause = f"the script has a compression of its own, {name}"
+        evidence.forbid_gossip(cause)
+        evidence.rule_out(frozenset(ALL_REDUCES), cause)
+
+    @property
+    def _all_but_first_choice(self) -> frozenset[str]:
+        """The all-reduces other than the exact one with which a job begins."""
+        return LOSSY.union(ALL_REDUCES if self._host() is not None else ())
+
+    def keep_first_choice(self) -> None:
+        """Let no clock choose the default's all-reduce, since the script asks for determinism."""
+        if self._options.limit:
+            cause = "the script asks for deterministic algorithms"
+            self.evidence.impose(self._all_but_first_choice, cause)
+
     @property
     def batch_bytes(self) -> int:
         """See ``job/batching.py``; 0 if the user has chosen the size of messages."""
@@ -121,9 +148,9 @@ class EngineFactory:
         self,
         layout: Layout,
         memory: Memory,
-        support: GossipSupport,
         before: Engine | None = None,
         *,
+        overlaps: bool,
         may_poll: bool = True,
     ) -> Engine:
         """Return a new engine, whose tuner begins with the kind of method of the one ``before``.
@@ -157,7 +184,7 @@ class EngineFactory:
             )
 
         compiled.library()  # If it is not built, fail now and not hours later at the first loop.
-        tuner, checks = self._new_tuner(support), setting("CHECKS") == "on"
+        tuner, checks = self._new_tuner(overlaps=overlaps), setting("CHECKS") == "on"
         evidence = self.evidence if options.is_auto_method else None
         tuner.error_check = RoundingGuard(evidence, warns=checks, number=self._number)
         tuner.error_check.is_linear = self.facts.is_linear
@@ -181,7 +208,7 @@ class EngineFactory:
             weakref.finalize(engine, progress.retire).atexit = False
         return engine
 
-    def _new_tuner(self, support: GossipSupport) -> Tuner:
+    def _new_tuner(self, *, overlaps: bool) -> Tuner:
         """Return the tuner for the options that are ``"auto"``; without any, it only measures."""
         method, options = self._method, self._options
         say = partial(messages.inform, "auto", where="rank_0")
@@ -196,7 +223,7 @@ class EngineFactory:
         )
         if AUTO not in asked:
             return Tuner(**common)
-        pinned = self._pinned(asked, support.host())
+        pinned = self._pinned(asked, self._host())
         auto = AutoOptions(
             method,
             asked,
@@ -204,9 +231,9 @@ class EngineFactory:
             _typed(options, asked),
             times_peers=options.is_auto_recipe,
             why_no_merge=self._why_no_merge,
-            gossip_overlaps=support.overlaps or not options.is_auto_method,
+            gossip_overlaps=overlaps or not options.is_auto_method,
             # The last bits of Horovod's sums depend on when their terms were ready.
-            host=(lambda: None) if pinned and not pinned.is_host else support.host,
+            host=(lambda: None) if pinned and not pinned.is_host else self._host,
             number=self._number,
             savings=self._savings,
             pinned=pinned,

@@ -124,7 +124,7 @@ class HostReduction:
         return self._library is not None and self._library.offers_fp16
 
     def library(self) -> HostLibrary | None:
-        """Return the library that the tuner may choose; see ``GossipSupport``."""
+        """Return the library that the tuner may choose; None if none can average over all ranks."""
         return self._library
 
     def chosen(self, method: Method) -> HostAllReduce | None:

@@ -2,9 +2,6 @@
 
 An adapter reports the events of a step: ``ready``, ``reduced``, ``before_step``, ``after_step``.
 The engine says what follows from each, and ``Model.run`` waits until that is done.
-
-An operation that was interrupted, by Ctrl-C for example, is continued before the next one. One that
-has raised has left the replicas half mixed, so every later operation is refused.
 """
 
 from __future__ import annotations
@@ -12,21 +9,22 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any, NamedTuple, cast
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.broadcasts import Broadcasts
 from gossip_hvd.adapter.checks.one_model import MergedWeights, forget_merges
-from gossip_hvd.adapter.effects import COMPRESSORS, Arguments
-from gossip_hvd.adapter.engine_factory import EngineFactory, GossipSupport
+from gossip_hvd.adapter.effects import Arguments
+from gossip_hvd.adapter.engine_factory import EngineFactory
 from gossip_hvd.adapter.first_meeting import FirstMeeting, is_broadcast_announced
 from gossip_hvd.adapter.host_reduction import HostReduction
+from gossip_hvd.adapter.operation_runner import OperationRunner
 from gossip_hvd.adapter.options import DEFAULT, EngineOptions
 from gossip_hvd.adapter.skipped_steps import SkippedSteps
+from gossip_hvd.adapter.traits import ModelTraits
 from gossip_hvd.adapter.unused_gradients import UnusedGradients
 from gossip_hvd.advice import name_of
-from gossip_hvd.auto.candidates import ALL_REDUCES, LOSSY, rounding_float64, ruled_out_by_default
-from gossip_hvd.auto.messages import NO_METHOD
 from gossip_hvd.auto.sampling.sampler import StepSampler
 from gossip_hvd.auto.tuner import Tuner, tuner_of
 from gossip_hvd.buffer.layout import Layout
@@ -34,20 +32,14 @@ from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flights.backward import Source
-from gossip_hvd.engine.progress import Operation, Steps, drive
+from gossip_hvd.engine.progress import Operation, Steps
 from gossip_hvd.engine.saving.state import begin_at
 from gossip_hvd.errors import BrokenOffError, ConfigError
-from gossip_hvd.failures.children import in_child
-from gossip_hvd.failures.interrupts import put_off
-from gossip_hvd.failures.waits import while_waiting
 from gossip_hvd.job.batches.sample_weight import sample_weight_of
 from gossip_hvd.job.context import Session
 from gossip_hvd.job.session import shut_down_first_at_exit
 from gossip_hvd.methods import AllReduce, Method
-from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
 from gossip_hvd.methods.recipes import BASELINE
-from gossip_hvd.observe.waits import with_waits_marked
-from gossip_hvd.profiling import drive_in_ranges
 from gossip_hvd.transport.recorder import Recorder
 
 _counter = itertools.count()
@@ -99,8 +91,9 @@ class Model:
         delegated: whether Horovod itself averages the gradients of all ranks, and no round runs.
         spans_all_ranks: whether every reduction is one of Horovod over all ranks, which its
             ``join`` serves.
-        factory: builds its engines.
-        is_waiting: whether a thread is waiting for an operation of the engine.
+        traits: what its method and options may ever do.
+        factory: builds its engines, and limits what they may choose.
+        runner: waits for the engine's operations.
         host: says which reductions the host library makes over all ranks.
         unused: keeps gradients exact if the script computes with them.
         at_next_reduction: functions by name, each of which is called once and may raise.
@@ -115,11 +108,8 @@ class Model:
 
     _built: Engine | None = None
     _skipped_steps: SkippedSteps | None = None
-    _error: BaseException | None = None  # what has ended an operation half-way
-    _interrupted: Operation | None = None
-    _aside: Operation | None = None  # see ``overdue_aside``
     last_merge: MergedWeights | None = None
-    had_empty_round = ended = is_waiting = False
+    had_empty_round = ended = False
     earlier_layouts: Sequence[Layout] = ()
 
     def __init__(
@@ -143,16 +133,19 @@ class Model:
         self._weight = sample_weight_of(current)
         self.key = f"gossip_hvd.{self.number}"
         self._record = Recorder(key=self.key)
+        self.runner = OperationRunner(current.world.rank, self.key, self._record)
+        self.traits = ModelTraits(current, method, options, steps_later=steps_later)
+        self.host, self._compression = HostReduction(), arguments.compression
         self.factory = EngineFactory(
             current,
             method,
             options,
             arguments,
             self._record,
+            self.host.library,
             sharded=sharded,
-            corrected_model=self.number if self.corrects_lr else None,
+            corrected_model=self.number if self.traits.corrects_lr else None,
         )
-        self.host, self._compression = HostReduction(), arguments.compression
         may_round = options.limit == DEFAULT and not (options.pinned or current.roster.stays_alone)
         self.unused = UnusedGradients(self.factory.evidence, is_on=may_round)
         self.merging, self._broadcasts = merging, current.service(Broadcasts)
@@ -194,7 +187,7 @@ class Model:
     @property
     def broken(self) -> bool:
         """Whether a round has failed half-way, so that no other round can run."""
-        return self._error is not None
+        return self.runner.error is not None
 
     @property
     def method(self) -> Method:
@@ -213,44 +206,9 @@ class Model:
         """Whether the host library averages the next gradients over all ranks, for ``"auto"``."""
         return self.host.chosen(self.method) is not None
 
-    @property
-    def may_all_reduce(self) -> bool:
-        """Whether the method is an all-reduce, or may change to one."""
-        return self.base_method.needs.replicated or self.options.is_auto_method
-
-    @property
-    def may_gossip(self) -> bool:
-        """Whether its rounds may ever leave the nodes with different weights."""
-        needs, is_alone = self.base_method.needs, self.session.roster.stays_alone
-        return needs.exchanges and not (needs.replicated or is_alone or self.options.limit)
-
-    @property
-    def may_drift(self) -> bool:
-        """Whether ``Needs.drifts`` holds for a method that it may run."""
-        return self.base_method.needs.drifts and not self.options.limit
-
-    @property
-    def has_local_steps(self) -> bool:
-        """Whether nodes step with their own gradients, so that the kind of optimizer matters."""
-        options = self.options
-        never_gossips = options.limit or (self.steps_later and options.is_auto_method)  # a tape
-        is_alone = self.session.roster.stays_alone
-        return self.base_method.needs.has_local_steps and not (is_alone or never_gossips)
-
-    @property
-    def corrects_lr(self) -> bool:
-        """Whether ``lr_correction`` is on, and has steps to correct."""
-        return self.has_local_steps and bool(self.options.lr_correction)
-
-    @property
-    def watches_lr(self) -> bool:
-        """Whether the job is to be told of short steps; an outer optimizer lengthens them."""
-        is_open = self.options.lr_correction is None
-        return self.has_local_steps and is_open and not self.base_method.anchored
-
     def cannot_correct_lr(self, optimizer: str, cause: str) -> None:
         """Warn that ``lr_correction`` has no effect with the optimizer of this name."""
-        if self.corrects_lr:
+        if self.traits.corrects_lr:
             self.object_to_gossip(
                 "lr_correction without effect",
                 f"it cannot correct the learning rate of {optimizer}: {cause!s:.200}",
@@ -265,18 +223,6 @@ class Model:
             self.factory.evidence.forbid_gossip(cause)
         else:
             messages.warn(topic, text, where="rank_0", once=once)
-
-    @property
-    def batch_bytes(self) -> int:
-        """How many bytes of gradients backward collects before it passes them to ``ready``."""
-        return self.factory.batch_bytes
-
-    @property
-    def slots(self) -> tuple[str, ...]:
-        """The names of the arrays that the method exchanges or reads, weights first."""
-        gradients = [GRADIENTS] if self.may_all_reduce else []
-        of_method = WEIGHTS, *self.base_method.writes, *self.base_method.reads, *gradients
-        return tuple(dict.fromkeys((*of_method, *self.options.drift_rules.slots)))
 
     def gradient_scale(self, *, summed: bool) -> float:
         """Return the factor for the node's gradient, which is its ranks' mean or their sum."""
@@ -300,23 +246,25 @@ class Model:
         self,
         layout: Layout,
         memory: Memory,
-        support: GossipSupport,
         earlier_layouts: Sequence[Layout] = (),
         state: Mapping[str, Any] | None = None,
+        *,
+        overlaps: bool = False,
     ) -> None:
-        """Make the engine, or a new one for other parameters or for a saved state."""
-        support = support._replace(host=self.host.library)
-        self._limit_choice(layout)
+        """Make the engine, or a new one for other parameters or for a saved state.
+
+        ``overlaps`` tells whether the adapter could send gossip during backward.
+        """
+        build = partial(self.factory.build, layout, memory, overlaps=overlaps)
+        self.factory.limit_choice(layout)
         if state is not None:  # If it is refused, the old engine stays.
-            self.session.recovery.agreed_state(
-                state, self.factory.build(layout, memory, support, may_poll=False), earlier_layouts
-            )
+            self.session.recovery.agreed_state(state, build(may_poll=False), earlier_layouts)
             self.run(self.engine.discard())
         self.had_empty_round = False
         before = None if self._built is None else self.engine
         if before is not None:
             before.close()
-        self._built = self.factory.build(layout, memory, support, before)
+        self._built = build(before)
         self.earlier_layouts = earlier_layouts
         if self.options.is_auto_method and not self.steps_later:  # A tape has no state to merge.
             self.engine.replicas.watch(
@@ -336,63 +284,17 @@ class Model:
         if not (self.session.world.rank or self.engine.alone):
             self.factory.warn_of_options(layout, delegated=self.delegated)
 
-    def _limit_choice(self, layout: Layout) -> None:
-        """Keep a job that chooses its method to what its options and its compressor allow."""
-        name, evidence, limit = self._compression, self.factory.evidence, self.options.limit
-        if not self.options.is_auto_method or self.session.roster.stays_alone:
-            return
-        has_host = self.host.library() is not None
-        if limit == BASELINE:
-            evidence.impose(self._all_but_first_choice)
-        elif limit:
-            evidence.impose(ruled_out_by_default(len(self.session.cluster.nodes)))
-            evidence.impose(rounding_float64(layout), "the model has gradients in float64")
-        if limit:
-            evidence.bar_gossip("" if limit == BASELINE else NO_METHOD)
-        if name in COMPRESSORS.values():
-            return
-        if not has_host:  # That alone sums what such a class makes.
-            raise ConfigError(
-                f"this job cannot apply the compression {name} between nodes, since Horovod's "
-                "all-reduce does not connect them, as on an emulated link or under fault "
-                "tolerance. Leave it out, and the job compresses by itself; or name a method, "
-                "which applies it to each node's mean. If only a long round trip is the cause, "
-                "set GOSSIP_HVD_SCOPE=world."
-            )
-        cause = f"the script has a compression of its own, {name}"
-        evidence.forbid_gossip(cause)
-        evidence.rule_out(frozenset(ALL_REDUCES), cause)
-
-    @property
-    def _all_but_first_choice(self) -> frozenset[str]:
-        """The all-reduces other than the exact one with which a job begins."""
-        return LOSSY.union(ALL_REDUCES if self.host.library() is not None else ())
-
-    def keep_first_choice(self) -> None:
-        """Let no clock choose the default's all-reduce, since the script asks for determinism."""
-        if self.options.limit:
-            cause = "the script asks for deterministic algorithms"
-            self.factory.evidence.impose(self._all_but_first_choice, cause)
-
     # The events of a step, in their order ------------------------------------------------------
 
     def ready(self, fields: Iterable[int], source: Source) -> None:
         """The node has averaged the gradients of these fields, while backward goes on."""
-        self._without_waiting(lambda: self.engine.ready(fields, source))
+        if not (self.delegated or self.ended):
+            self.runner.call_if_idle(lambda: self.engine.ready(fields, source))
 
     def end_of_backward(self) -> None:
         """No more fields will be ``ready``."""
-        self._without_waiting(self.engine.end_of_backward)
-
-    def _without_waiting(self, call: Callable[[], None]) -> None:
-        if self.delegated or not self._is_idle:
-            return  # The round is run, or refused, when it is due.
-        with put_off():
-            try:
-                call()
-            except BaseException as error:
-                self._fail(error)
-                raise
+        if not (self.delegated or self.ended):
+            self.runner.call_if_idle(self.engine.end_of_backward)
 
     def reduced(self) -> None:
         """The node has averaged its gradients: one more round is pending."""
@@ -412,7 +314,7 @@ class Model:
             self.count_step()
         host.count_bytes(engine, compresses=self._compression == "fp16")
         by_host = host.current is not None
-        is_plain = by_host and self._is_idle and self._record.heard is None
+        is_plain = by_host and self.runner.is_idle and not self.ended and self._record.heard is None
         self.had_empty_round = is_plain and engine.count_empty_round()
         if not self.had_empty_round:
             shares, data_rank = self._weight.shares, self.session.roster.data_rank_of
@@ -438,7 +340,7 @@ class Model:
         vote.reads.here = has_read
         if not vote.is_due(number):
             return None
-        self._run_in_turn(vote.run(number, find_flags))
+        self.runner.run(self.engine, vote.run(number, find_flags))
         return vote.found
 
     def before_step(self, *, closure: bool = False) -> None:
@@ -504,7 +406,7 @@ class Model:
 
     def run_overdue(self, *, surely_skipped: bool = False) -> bool:
         """Run the round of a step that the program has skipped; returns whether one ran."""
-        if self._aside:
+        if self.runner.aside:
             self.run(iter(()))
         elif self.had_empty_round and not (self.engine.lr_correction or self.engine.in_step):
             return False
@@ -533,25 +435,18 @@ class Model:
         correction = self.engine.lr_correction
         if correction and correction.lags and not (self.broken or self.ended):
             steps = self.engine.membership.guard(correction.end_steps(), lambda: iter(()))
-            self._wait_for(Operation(steps))
+            self.runner.wait_for(Operation(steps))
 
     def overdue_aside(self) -> AbstractContextManager[None]:
         """Within it, the round of a skipped step runs while this rank waits for other things.
 
         A rank in ``join`` cannot know whether others run it before their next reduction or after.
         """
-        if self.broken or self._interrupted or not self.engine.overdue:
+        if self.broken or self.runner.interrupted or not self.engine.overdue:
             return nullcontext()
         self.count_step()
         self._keep_weights()
-        self._aside = Operation(self.engine.after_step())
-        return while_waiting(self._poll_aside)
-
-    def _poll_aside(self) -> None:
-        if (operation := self._aside) is not None:
-            self._aside = None  # The operation may wait itself, which calls this again.
-            self._wait_for(operation, polls=1)
-            self._aside = operation
+        return self.runner.run_aside(self.engine.after_step())
 
     def run_pending(self) -> None:
         """Run all due rounds before this rank waits for all ranks, since some may wait for them."""
@@ -584,7 +479,7 @@ class Model:
 
     def break_off(self, why: str) -> None:
         """Raise BrokenOffError now and in every later round: the weights fit no other node's."""
-        self._fail(BrokenOffError(why))
+        self.runner.fail(BrokenOffError(why))
         self.run(iter(()))
 
     def _skipped_step(self) -> AbstractContextManager[None]:
@@ -617,56 +512,12 @@ class Model:
         self.callbacks.before_rounds()
         engine, current = self.engine, self.session
         number = engine.number
-        self._run_in_turn(steps)
+        self.runner.run(engine, steps)
         if current.observation is not None:
             current.observation.ran(engine)
         if engine.number > number and self.method.needs.drifts:
             current.replicas.mark_apart(self.merging)
         self.callbacks.after_rounds()
-
-    @property
-    def _is_idle(self) -> bool:
-        """Whether the job runs, no operation has failed, and none is unfinished."""
-        is_unfinished = self._interrupted or self._aside
-        return self._error is None and not (is_unfinished or self.ended or in_child())
-
-    def _run_in_turn(self, steps: Steps) -> None:
-        """Run an operation to its end, after an earlier one that is unfinished."""
-        if self._error is not None:
-            raise BrokenOffError(
-                f"rank {self.session.world.rank}: a round of {self.key!r} failed before "
-                f"({self._error}), and cannot be finished: replicas no longer fit together. "
-                "Restore a checkpoint in a new job, or end this one."
-            ) from self._error
-        engine = self.engine
-        steps = engine.membership.guard(steps)
-        if self._record.heard is not None:
-            steps = with_waits_marked(steps, self._record)
-        earlier = self._interrupted or self._aside
-        self._interrupted = self._aside = None
-        self._record.mark("enter")
-        if earlier is not None:
-            self._wait_for(earlier)
-        self._wait_for(Operation(steps))
-        self._record.mark("leave", number=engine.number)
-
-    def _wait_for(self, operation: Operation, polls: int | None = None) -> None:
-        """Poll an operation until it ends, or at most ``polls`` times."""
-        was_waiting, self.is_waiting = self.is_waiting, True
-        try:
-            drive_in_ranges(drive, itertools.islice(operation, polls))
-        except BaseException as error:
-            if operation.failed:
-                self._fail(error)
-            elif not operation.over:
-                self._interrupted = operation
-            raise
-        finally:
-            self.is_waiting = was_waiting
-
-    def _fail(self, error: BaseException) -> None:
-        """Refuse all further operations because of this error."""
-        self._error, self._record.broken = error, True
 
 
 def model_of(sampler: StepSampler) -> Model | None:

@@ -20,17 +20,16 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar, Protocol
 
 from gossip_hvd import messages
+from gossip_hvd.adapter.operation_runner import OperationRunner
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.failures.activity import COLLECTIVES
 from gossip_hvd.failures.collector import frame_of_thread
 from gossip_hvd.failures.threads import start_thread
 from gossip_hvd.failures.waits import current_waits, facts_of, waiting
-
-if TYPE_CHECKING:
-    from gossip_hvd.adapter.model import Model
+from gossip_hvd.job.context import Session
 
 IN_COLLECTIVE, IN_OTHER_CALL = 1.0, 10.0
 """Seconds for which a program must be blocked: in a call that is known to be a collective, and in
@@ -41,6 +40,18 @@ BACKWARD = "torch.autograd"
 
 POLL = 0.01
 """Seconds between two checks of a program that waits for the background thread."""
+
+
+class SkippingModel(Protocol):
+    """A part of ``Model``."""
+
+    key: str
+    session: Session
+    runner: OperationRunner
+
+    @property
+    def engine(self) -> Engine: ...  # noqa: D102
+    def run_overdue(self, *, surely_skipped: bool) -> bool: ...  # noqa: D102
 
 
 class SkippedSteps:
@@ -56,7 +67,7 @@ class SkippedSteps:
 
     KINDS: ClassVar[tuple[str, ...]] = ("awaited", "blocked", "run", "resumed", "released")
 
-    def __init__(self, model: Model, allowed: Callable[[], bool | None]) -> None:
+    def __init__(self, model: SkippingModel, allowed: Callable[[], bool | None]) -> None:
         self._model, self._allowed, self._key = weakref.ref(model), allowed, model.key
         self._session, self._watch = model.session, model.session.watch
         self.engaged = False
@@ -80,7 +91,7 @@ class SkippedSteps:
             return
         engine = model.engine
         number = engine.reductions
-        if model.is_waiting:
+        if model.runner.is_waiting:
             self._tell_awaited(number, now)
         if now - self._awaited_at > 2 * IN_OTHER_CALL:  # A restore may have set the count back.
             self._awaited = -1
@@ -88,7 +99,7 @@ class SkippedSteps:
             self._place = None
             return
         with self._lock:
-            if not engine.in_step and model.is_waiting and engine.defers:
+            if not engine.in_step and model.runner.is_waiting and engine.defers:
                 self._report_blocked(engine)  # The program is running the round itself.
             elif engine.overdue and self._is_blocked(now):
                 self.engaged = True
@@ -135,7 +146,7 @@ class SkippedSteps:
         frame = frame_of_thread(self._session.terminator.thread)
         models = (one._model() for one in self._watch.listeners if isinstance(one, SkippedSteps))
         module = frame.f_globals.get("__name__", "") if frame else ""
-        busy = module.startswith(BACKWARD) or any(one and one.is_waiting for one in models)
+        busy = module.startswith(BACKWARD) or any(one and one.runner.is_waiting for one in models)
         undecided = self._session.terminator.agreement.undecided
         if frame is None or busy or undecided or not self._allowed():
             self._place = None
@@ -161,7 +172,7 @@ class SkippedSteps:
 
     # The background thread ---------------------------------------------------------------------
 
-    def _run(self, model: Model) -> None:
+    def _run(self, model: SkippingModel) -> None:
         if self._watch.rank == self._node[0]:
             messages.warn(
                 "blocked before a step",

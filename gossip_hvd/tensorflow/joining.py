@@ -150,7 +150,7 @@ def _step_of_optimizer(optimizer: Any, variables: list[Any], *, with_loss: bool)
 
 def _step_of_tape(training: VariablesTraining, variables: list[Any]) -> Step:
     """Return what averages and exchanges as a tape does; the update that follows is unknown."""
-    if training.how.process_set is not None and not training.model.may_all_reduce:
+    if training.how.process_set is not None and not training.model.traits.may_all_reduce:
         raise _refusal(
             "it does not know the update that follows a DistributedGradientTape, and gossip needs "
             "equal weights within its node",

@@ -19,6 +19,7 @@ from gossip_hvd.adapter.broadcasts import Broadcasts
 from gossip_hvd.adapter.first_meeting import FirstMeeting
 from gossip_hvd.adapter.host_reduction import HostReduction
 from gossip_hvd.adapter.model import Callbacks, Model
+from gossip_hvd.adapter.operation_runner import OperationRunner
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.flights.flight import Flight
@@ -85,6 +86,7 @@ class Program(Model):
     def __init__(self, engine: Engine, others: list[Steps], log: list[str]) -> None:
         self._built, self.base_method, self._others, self._log = engine, engine.method, others, log
         self._record, self.skipped = engine.ctx.record, 0
+        self.runner = OperationRunner(0, "model", self._record)
         self.at_next_reduction, self.delegated = {}, False
         self._weight, self._broadcasts = SampleWeight(), Broadcasts()
         self.callbacks, self.host = Callbacks(), HostReduction()

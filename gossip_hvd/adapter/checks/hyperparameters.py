@@ -72,7 +72,7 @@ class Hyperparameters(Check):
         """Ranks with equal weights need no such check, since ``replicas`` sees the effect."""
         self._restart(lags=False)
         model = model_of(self.sampler)
-        never_gossips = self.sampler.chooses_method and not (model and model.has_local_steps)
+        never_gossips = self.sampler.chooses_method and not (model and model.traits.has_local_steps)
         may_differ = self.sampler.is_sharded or (self.sampler.gossips and not never_gossips)
         return super().start() and may_differ
 

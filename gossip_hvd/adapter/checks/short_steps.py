@@ -27,7 +27,7 @@ class ShortSteps(Check):
 
     def start(self) -> bool:  # noqa: D102
         model = model_of(self.sampler)
-        return super().start() and bool(model and model.watches_lr)
+        return super().start() and bool(model and model.traits.watches_lr)
 
     def on_job_sample(self, sample: JobSample) -> None:  # noqa: D102
         step, samples, own = sample.step, sample.values, sample.own

@@ -82,7 +82,7 @@ class BucketSource:
 
     def __init__(self, model: Model, checks: Checks, memory: Mapping[str, Bytes]) -> None:
         self._model, self._checks = model, checks
-        self.slot = GRADIENTS if model.may_all_reduce else WEIGHTS
+        self.slot = GRADIENTS if model.traits.may_all_reduce else WEIGHTS
         self.is_optional = model.options.is_auto_method
         self.layout, self._memory = model.engine.layout, memory
         self.buckets = buckets_of(self.layout)

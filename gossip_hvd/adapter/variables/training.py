@@ -21,7 +21,6 @@ from gossip_hvd import messages
 from gossip_hvd.adapter import iterations
 from gossip_hvd.adapter.checks.one_model import TrainedWeights, sampled
 from gossip_hvd.adapter.effects import Arguments
-from gossip_hvd.adapter.engine_factory import GossipSupport
 from gossip_hvd.adapter.host_reduction import avoids_fusion, starting_nccl
 from gossip_hvd.adapter.model import Callbacks, Model
 from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
@@ -156,7 +155,6 @@ class VariablesTraining:
         self._merged_at = self._equal_at = 0
         self._steps_at_reduction = -1  # of the optimizer that a tape feeds
         self._in_order = self._has_all_reduced = self._was_by_host = False
-        self._support = GossipSupport(overlaps=False)
         self._differing: set[int] = set()  # gradients that only some ranks had
         self._traced: dict[tuple[int, ...], list[int]] = {}
         self._memory: Memory | None = None
@@ -320,7 +318,7 @@ class VariablesTraining:
         ]
         self._places = {self.framework.key(v): i for i, v in enumerate(ordered)}
         tensors: dict[str, Sequence[Any]] = {WEIGHTS: ordered}
-        for slot in self.model.slots:
+        for slot in self.model.traits.slots:
             found = (history or {}).get(slot, {})
             tensors.setdefault(slot, [found.get(self.framework.key(v)) for v in ordered])
         if not self.begun:
@@ -330,7 +328,7 @@ class VariablesTraining:
         self.named = dict(list(by_name.items())[: len(named)])
         fields = [self.framework.field(name, v) for name, v in self.named.items()]
         without_copies = [layout_of(fields, self._segments, one) for one in (finder, earlier)]
-        self.model.build(layout, self._memory, self._support, without_copies)
+        self.model.build(layout, self._memory, without_copies)
         self.overlap = None
         if self.active and can_overlap(self.model):
             self.overlap = self.framework.overlap(
@@ -623,7 +621,7 @@ class VariablesTraining:
 
     def _reduced(self) -> None:
         if self.framework.is_deterministic():
-            self.model.keep_first_choice()
+            self.model.factory.keep_first_choice()
         if self.owner == "tape":
             unused = self.model.unused
             if self._steps_at_reduction == unused.steps:

@@ -301,7 +301,7 @@ def _require_same_plan(
 
 
 def _name_differences(settings: Mapping[str, Mapping[str, str]]) -> None:
-    if any(adapter.model.may_all_reduce for adapter in running()):
+    if any(adapter.model.traits.may_all_reduce for adapter in running()):
         require_same_update(settings)
     if text := describe_differences(settings):
         messages.warn("different plans", text, where="machine")

@@ -43,6 +43,13 @@ class Factory(Protocol):
     def facts(self) -> Optimizer: ...
 
 
+class Traits(Protocol):
+    """A part of ``ModelTraits``."""
+
+    @property
+    def has_local_steps(self) -> bool: ...
+
+
 class SampledModel(Protocol):
     """A part of ``Model``."""
 
@@ -64,4 +71,4 @@ class SampledModel(Protocol):
     @property
     def uses_host(self) -> bool: ...
     @property
-    def has_local_steps(self) -> bool: ...
+    def traits(self) -> Traits: ...

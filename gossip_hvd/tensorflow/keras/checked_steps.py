@@ -149,7 +149,7 @@ def _guarding_gossip(training: VariablesTraining, optimizer: Any) -> Iterator[No
     """Around an update, or its trace: forbid gossip if that would break the optimizer."""
     model, evidence = training.model, training.model.factory.evidence
     if (
-        not (training.sampler.chooses_method and model.has_local_steps)
+        not (training.sampler.chooses_method and model.traits.has_local_steps)
         or evidence.known.forbids_gossip
     ):
         yield
@@ -262,7 +262,7 @@ def _read_on_host(training: VariablesTraining, optimizer: Any) -> list[Any]:
     """Return the variables that subscribers may read when they get the sample of a step."""
     tried = _tried(training, optimizer)
     state = [] if tried is None else version_of(tried).state(tried)
-    looks_for_edits = training.sampler.chooses_method and training.model.has_local_steps
+    looks_for_edits = training.sampler.chooses_method and training.model.traits.has_local_steps
     return [*state, *(training.named.values() if looks_for_edits else ())]
 
 
@@ -291,7 +291,7 @@ def _tried(training: VariablesTraining, optimizer: Any) -> Any:
     Only one rank of a node would run the trials, so a class of the user's, which may communicate,
     gets none. A step of a fixed length does not depend on the size of earlier gradients.
     """
-    known = responses_of(optimizer, training.model) if training.model.corrects_lr else []
+    known = responses_of(optimizer, training.model) if training.model.traits.corrects_lr else []
     if len(known) != 1 or known[0].is_linear or known[0].has_fixed_length:
         return None
     (inner,) = stepping_optimizers(optimizer)

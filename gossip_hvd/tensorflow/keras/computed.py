@@ -66,7 +66,7 @@ def averaged(
 ) -> list[Any]:
     """The mean of each gradient over the ranks that share it: the node, or all with all-reduce."""
     framework, how, current = training.framework, training.how, training.model.session
-    everywhere = training.model.may_all_reduce and not current.roster.stays_alone
+    everywhere = training.model.traits.may_all_reduce and not current.roster.stays_alone
     if how.process_set is None and not everywhere:
         return list(gradients)
     kinds, weight = _agreed(training, everywhere, gradients, variables)

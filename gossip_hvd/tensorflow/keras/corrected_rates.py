@@ -27,7 +27,7 @@ from gossip_hvd.tensorflow.keras.versions import ops, version_of
 
 def corrected_optimizers(optimizer: Any, model: Model) -> list[Any]:
     """Return those of its ``stepping_optimizers`` whose learning rate the option corrects."""
-    if not (model.corrects_lr and (responses := responses_of(optimizer, model))):
+    if not (model.traits.corrects_lr and (responses := responses_of(optimizer, model))):
         return []
     pairs = list(zip(stepping_optimizers(optimizer), responses, strict=True))
     normalizing = [one for one, response in pairs if not response.is_linear]

@@ -289,7 +289,7 @@ class Distributed(_Base):  # type: ignore[misc]
             ConfigError: if the job may gossip, or has averaged this variable's gradient.
         """
         self.enter_job()
-        if self._gossip_adapter.model.may_gossip or self.gossip.trains(var):
+        if self._gossip_adapter.model.traits.may_gossip or self.gossip.trains(var):
             raise ConfigError(
                 "register_local_var needs a job that cannot gossip, and must precede the first "
                 "step. Name no method, or train local variables with an optimizer of their own."

@@ -55,7 +55,7 @@ def with_shared_overflow(
 ) -> list[Any]:
     """Return the node's gradients, or NaN if those of any rank are not finite; may be traced."""
     training = optimizer._gossip_adapter
-    may_gossip = training.active and training.model.may_gossip
+    may_gossip = training.active and training.model.traits.may_gossip
     may_gossip = may_gossip and training.model.options.is_auto_method
     if not (gradients and may_gossip and _may_skip(optimizer)):
         return [*gradients]

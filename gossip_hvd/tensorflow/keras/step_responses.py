@@ -41,7 +41,7 @@ def stepping_optimizers(optimizer: Any) -> list[Any]:
 
 def responses_of(optimizer: Any, model: Model) -> list[StepResponse]:
     """Return the response of each of its ``stepping_optimizers``; none if one is not known."""
-    if not model.has_local_steps:
+    if not model.traits.has_local_steps:
         return []
     if optimizer not in _responses:
         _responses[optimizer] = []  # The dry run's own steps may ask again.
@@ -71,7 +71,7 @@ def clipping_factors(optimizer: Any, own_squares: Array, square_of_all: float) -
 def _dry_runs(optimizer: Any, model: Model) -> list[StepResponse]:
     inner = stepping_optimizers(optimizer)
     # The user's own class may draw random numbers, which would change a job without the option.
-    if not (model.corrects_lr or all(map(is_stock, inner))):
+    if not (model.traits.corrects_lr or all(map(is_stock, inner))):
         return []
     try:
         with outside_the_trace(), step_of(optimizer):

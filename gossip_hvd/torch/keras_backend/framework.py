@@ -184,7 +184,7 @@ class Torch:
         """Make the object that sends these variables, in the layout's order, during backward."""
         assert isinstance(memory, KerasMemory)
         flat = memory.transfers.host_zeros(model.engine.layout.nbytes)
-        source = BucketSource(model, checks, dict.fromkeys(model.slots, flat))
+        source = BucketSource(model, checks, dict.fromkeys(model.traits.slots, flat))
         return HookOverlap(source, self, memory, memory.transfers, variables, how)
 
     def read_again(self, memory: Memory) -> None:

@@ -16,7 +16,7 @@ from ranks import Job, on_ranks
 
 import gossip_hvd.torch as hvd
 from gossip_hvd import profiling
-from gossip_hvd.adapter import model as model_module
+from gossip_hvd.adapter import operation_runner
 from gossip_hvd.profiling import MIX, PREDICT, REDUCE, ROUND, WAIT
 
 pytestmark = pytest.mark.large_model
@@ -57,7 +57,7 @@ def steps_with_a_wait(me, step):
 @contextmanager
 def at_first_wait(call):
     """Within it, make this call when an operation of the engine first has to wait."""
-    drive, calls = model_module.drive, [call]
+    drive, calls = operation_runner.drive, [call]
 
     def watched(steps):
         for subject in steps:
@@ -65,7 +65,7 @@ def at_first_wait(call):
                 calls.pop()()
             yield subject
 
-    with mock.patch.object(model_module, "drive", lambda steps: drive(watched(steps))):
+    with mock.patch.object(operation_runner, "drive", lambda steps: drive(watched(steps))):
         yield
     assert not calls, "nothing has waited"
 

@@ -28,7 +28,7 @@ def gossiping_in(model: Any) -> list[VariablesTraining]:
     outer = filter(is_optimizer, optimizers_of(model).values())
     ours = (one for each in outer for one in nested(each) if isinstance(one, Distributed))
     every = (training_of(one.gossip) for one in ours if hasattr(one, "gossip"))
-    return [training for training in every if training.model.may_gossip]
+    return [training for training in every if training.model.traits.may_gossip]
 
 
 class FitMerges(Callback):

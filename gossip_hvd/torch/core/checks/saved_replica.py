@@ -45,7 +45,7 @@ class SavedParameters(TorchCheck):
 
     def start(self) -> bool:
         """It hears of saves, and needs no event of a step."""
-        if self.checks.on and self.seen.model.may_gossip:
+        if self.checks.on and self.seen.model.traits.may_gossip:
             _follow_saves()
             _observers.add(self)
         return False

@@ -57,7 +57,7 @@ def _first_names_of_buckets(model: Model) -> set[str]:
     finished one from leaving until backward has finished the other too.
     """
     layout = model.engine.layout
-    if model.batch_bytes or not model.may_gossip or not is_worth_predicting(layout):
+    if model.factory.batch_bytes or not model.traits.may_gossip or not is_worth_predicting(layout):
         return set()
     has_one_peer = len(model.engine.cluster.nodes) == 2
     buckets = layout.buckets(bucket_bytes(layout.nbytes), joins_segments=has_one_peer)

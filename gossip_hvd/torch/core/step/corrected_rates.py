@@ -59,7 +59,7 @@ class CorrectedRates:
         self._starts: list[tuple[torch.Tensor, torch.Tensor, float]] = []  # x, x₀ and f
         self._writes_rates = False
         is_known = optimizer.kind is torch.optim.SGD
-        self._may_try = model.corrects_lr and not (is_known or outside_name(optimizer.kind))
+        self._may_try = model.traits.corrects_lr and not (is_known or outside_name(optimizer.kind))
 
     def take_behaviours(self, found: dict[int, Behaviour]) -> None:
         """Go on with the behaviours of the optimizer's present parameters, by their ids."""

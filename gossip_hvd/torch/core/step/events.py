@@ -167,7 +167,7 @@ class Training:
         self, parameters: Sequence[torch.Tensor], averaged: Callable[[], bool], *, aside: bool
     ) -> None:
         """The round may send the chunks of these gradients, once the node has averaged them."""
-        if self._early and self._early.hold(parameters, averaged, aside) >= self.model.batch_bytes:
+        if self._early and self._early.hold(parameters, averaged, aside) >= self.model.factory.batch_bytes:
             self.model.ready(self._early.release(), self._early)
 
     def reducing(self) -> None:
@@ -221,7 +221,7 @@ class Training:
     def _run_round(self) -> None:
         """Make the round pending; an all-reduce runs now."""
         if torch.are_deterministic_algorithms_enabled():
-            self.model.keep_first_choice()
+            self.model.factory.keep_first_choice()
         self.model.reduced()
         if not self.shadows.following:
             self.dropped.reduced(self.parameters.of_fields)
@@ -463,7 +463,7 @@ class Training:
         )
         if self.model.base_method.needs.lead:
             optimizer.after_update(self._after_update)
-        if self.model.corrects_lr:  # Added last, so that it is first after a step.
+        if self.model.traits.corrects_lr:  # Added last, so that it is first after a step.
             rates = self._corrected_rates
             optimizer.around_update(rates.apply, rates.finish, undo=rates.restore)
 

@@ -112,10 +112,10 @@ class Examination:
         kind, self.behaviours = self._optimizer.kind, {}
         try:
             # A job that has not asked for the option must not notice further steps.
-            is_needed = model.corrects_lr or (model.has_local_steps and not outside_name(kind))
+            is_needed = model.traits.corrects_lr or (model.traits.has_local_steps and not outside_name(kind))
             if is_needed and not self.facts.overwriter:
                 optimizer = self._optimizer.itself
-                self.behaviours = behaviours_of(optimizer, for_correction=model.corrects_lr)
+                self.behaviours = behaviours_of(optimizer, for_correction=model.traits.corrects_lr)
         except Exception as error:  # The class is the user's, and may need more than a toy.
             model.cannot_correct_lr(kind.__name__, f"a trial on a small tensor gave {error!r}")
         responses = frozenset(behaviour.response for behaviour in self.behaviours.values())

@@ -8,7 +8,6 @@ from typing import Any
 
 import torch
 
-from gossip_hvd.adapter.engine_factory import GossipSupport
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.advice import either, name_of
 from gossip_hvd.buffer.blocks import (
@@ -138,9 +137,9 @@ class TrainedParameters:
         model, by_name = self._model, self._laid_out()
         names, copies = [field.name for field in layout.fields], self.copies.of(by_name)
         tensors = [copies[n].tensor if n in copies else by_name[n] for n in names]
-        if len(model.session.cluster.nodes) > 1 and model.may_drift:
+        if len(model.session.cluster.nodes) > 1 and model.traits.may_drift:
             require_apart(names, [*map(self._part, tensors, tensors)])
-        held = (layout, tensors, model.slots, self._optimizer.history)
+        held = (layout, tensors, model.traits.slots, self._optimizer.history)
         sent = [copies[n] for n in names if n in copies]
         memory = (
             MemoryWithCopies(*held, sent)
@@ -150,7 +149,7 @@ class TrainedParameters:
         if not self._is_built:
             check_memory(model, memory, [*by_name.values()], self._optimizer.itself)
         overlaps = self._overlaps and is_worth_predicting(layout)
-        model.build(layout, memory, GossipSupport(overlaps), [self._earlier_layout()], state)
+        model.build(layout, memory, [self._earlier_layout()], state, overlaps=overlaps)
         self._is_built = True
         self._memory = memory
         self._unfrozen = [*map(self._trains, self.names)]
@@ -158,7 +157,7 @@ class TrainedParameters:
         self._gradients: ReadyGradients | None = None
         self._predictions: ReadyGradients | None = None
         if (
-            model.may_all_reduce
+            model.traits.may_all_reduce
             and model.options.may_overlap(model.base_method)
             and not self._is_idle
         ):
@@ -166,7 +165,7 @@ class TrainedParameters:
         if overlaps and not model.base_method.needs.replicated:
             self._predictions = found = predictions_for(self._optimizer, memory, self.of_fields)
             model.tuner.overlaps_only_if_auto = self._optimizer.kind not in PREDICTED
-            if found and model.corrects_lr:
+            if found and model.traits.corrects_lr:
                 found.read_groups = self._rates.groups_by_parameter
         parameters = [by_name[n] for n in names if n in by_name]
         self.exchanged = {p for p in parameters if self._trains(p)}

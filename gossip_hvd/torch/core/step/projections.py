@@ -45,12 +45,12 @@ class Projections:
 
     def before_step(self) -> None:
         """The optimizer is about to step."""
-        if not self._model.had_empty_round and self._watching and self._model.may_drift:
+        if not self._model.had_empty_round and self._watching and self._model.traits.may_drift:
             self._rows.before_step()
 
     def after_step(self, names: Names) -> None:
         """It has stepped, and nothing is mixed yet."""
-        if not self._model.had_empty_round and self._watching and self._model.may_drift:
+        if not self._model.had_empty_round and self._watching and self._model.traits.may_drift:
             self._rows.after_step(names)
             for rows in (
                 self._rows.kept_by_optimizer if self._model.engine.number >= FIRST_STEPS else ()

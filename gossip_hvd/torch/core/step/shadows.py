@@ -107,7 +107,7 @@ class Shadows:
             if self.following:
                 self._model.before_step()
             self.equalize(self.leader, _node())
-            if {MOMENTUM, VARIANCE} & {*self._model.slots} or self._parameters.copies.keys:
+            if {MOMENTUM, VARIANCE} & {*self._model.traits.slots} or self._parameters.copies.keys:
                 self._take_state(self.leader, _node())
         return what
 

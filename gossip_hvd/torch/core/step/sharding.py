@@ -162,7 +162,7 @@ def _saves_model(*_: object) -> None:
 
 def _saves_optimizer(held: weakref.ref[Model], _: object) -> None:
     model = held()
-    if model is None or model.ended or dtensors.own_state.get() or not model.may_drift:
+    if model is None or model.ended or dtensors.own_state.get() or not model.traits.may_drift:
         return
     current = model.session
     apart = model.engine.number and not model.engine.has_equal_replicas

@@ -30,7 +30,7 @@ class SkippingScript:
 
     def __init__(self, model: Model, parameters: TrainedParameters) -> None:
         self._model, self._parameters = model, parameters
-        self._is_on = model.options.is_auto_method and model.may_gossip
+        self._is_on = model.options.is_auto_method and model.traits.may_gossip
         self._reads, self._skips = GradientReads(), SkipRate()
 
     def share_overflow(self, *, is_out_of_data: bool) -> bool:
