@@ -61,7 +61,7 @@ from gossip_hvd.torch import ddp
 from gossip_hvd.torch.core.device import kernel_check
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
 from gossip_hvd.torch.core.operations import compat
-from gossip_hvd.torch.core.reduction import reduction
+from gossip_hvd.torch.core.reduction import bundles
 from gossip_hvd.torch.core.step import events
 from gossip_hvd.transport.exchange import Exchange
 from gpu.gpt2 import Gpt2
@@ -75,7 +75,7 @@ LIMITS = [
     (batching, "MAX_BATCH"),
     (slices, "SMALLEST_SLICE"),
     *((layout, name) for name in ("LARGE", "CLUSTER", "MIN_BUCKET", "MAX_BUCKET")),
-    *((reduction, name) for name in ("BUCKET", "MAX_BUCKET", "SMALLEST_BUCKET")),
+    *((bundles, name) for name in ("BUCKET", "MAX_BUCKET", "SMALLEST_BUCKET")),
     *((buckets, name) for name in ("SMALLEST_PART", "LARGE_IF_QUANTIZED", "BUCKET")),
 ]
 

@@ -28,7 +28,7 @@ from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
 from gossip_hvd.torch.core.operations.backend import horovod
 from gossip_hvd.torch.core.reduction.gradients import _NOT_YET, Launched
-from gossip_hvd.torch.core.reduction.reduction import NodeReduction
+from gossip_hvd.torch.core.reduction.host_operations import HostOperations
 from gpu.allocator import GpuMemory
 from gpu.interpreter import interpret_gossip, interpreted
 
@@ -223,14 +223,14 @@ def a_card(*, holds_a_model: bool = True) -> Iterator[torch.device]:
 @contextmanager
 def late_handles() -> Iterator[None]:
     """Horovod reduces gradients behind the program's kernels, and no hook finds it done."""
-    launch, has_ended, wait, due = NodeReduction._launch, Launched.has_ended, Launched.wait, {}
-    is_in_place = NodeReduction._is_in_place
+    launch, has_ended, wait, due = HostOperations.launch, Launched.has_ended, Launched.wait, {}
+    is_in_place = HostOperations.is_in_place
 
     def is_late(launched) -> bool:
         return launched.handle is not None and hasattr(horovod, "rocm_built")
 
-    def launching(self, bundle):
-        launch(self, bundle)
+    def launching(self, bundle, *gradients):
+        launch(self, bundle, *gradients)
         due.update(dict.fromkeys(map(id, bundle.launched), clock.kernels_end))
 
     def polling(self, **how):
@@ -244,7 +244,7 @@ def late_handles() -> Iterator[None]:
         return not is_late(launched) and is_in_place(self, launched)
 
     with (
-        mock.patch.multiple(NodeReduction, _launch=launching, _is_in_place=in_place),
+        mock.patch.multiple(HostOperations, launch=launching, is_in_place=in_place),
         mock.patch.multiple(Launched, has_ended=polling, wait=waiting),
     ):
         yield

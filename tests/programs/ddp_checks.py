@@ -225,9 +225,9 @@ def nccl_waits_for_sync_batch_norm_if_ranks_may_differ() -> None:
         model.module.add_module("synced", torch.nn.SyncBatchNorm(1, affine=False))  # never called
         begun: list[bool] = []
         with pretended_nccl(), scripted({0: "host"}):
-            reduction = ddp.attach(model, optimizer, method="auto")._training.reduction
+            operations = ddp.attach(model, optimizer, method="auto")._training.reduction._operations
             train(model, optimizer, range(2))
-            with mock.patch.object(reduction, "_begin", wraps=reduction._begin) as sums:
+            with mock.patch.object(operations, "_begin", wraps=operations._begin) as sums:
                 model.module.first.bias.register_hook(lambda _, to=begun: to.append(sums.called))
                 train(model, optimizer, range(1))
         assert begun == [not unused], (unused, begun)

@@ -554,10 +554,11 @@ def test_nccl_buckets_are_collected_without_the_host(nccl: bool, monkeypatch: An
     monkeypatch.setattr(gradients, "horovod", backend)
     monkeypatch.setattr("gossip_hvd.torch.core.operations.backend.horovod", backend)
     monkeypatch.setattr(gradients, "watched", mock.Mock(side_effect=TimeoutError("rank 1")))
-    reduction = mock.Mock(_under_way=deque(), _is_in_place=lambda _: False, _host=None)
-    reduction._collect = lambda one: collected.append(one.wait(None))
+    operations = mock.Mock(under_way=deque(), is_in_place=lambda _: False, host=None)
+    operations.collect = lambda one: collected.append(one.wait(None))
+    reduction = mock.Mock(_operations=operations)
     for bucket in range(3):
-        reduction._under_way.append(gradients.Launched(bucket, [], [(torch.ones(1), None)]))
+        operations.under_way.append(gradients.Launched(bucket, [], [(torch.ones(1), None)]))
         NodeReduction._announce(reduction, wait=False)
         assert ordered == [*range(bucket * nccl)]
         assert len(collected) == reduction._listener().ready.call_count == bucket * nccl

@@ -34,7 +34,7 @@ from gossip_hvd.failures.waits import current_waits, facts_of
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.groups.default_group import init_process_group
-from gossip_hvd.torch.core.reduction import host_library, reduction
+from gossip_hvd.torch.core.reduction import host_library, host_operations
 from gossip_hvd.torch.core.reduction.host_library import HostWait
 from gossip_hvd.torch.core.reduction.reducers import Reducers
 from gossip_hvd.torch.core.reduction.scatter import put_slices
@@ -253,7 +253,7 @@ def test_a_reduce_scatter_gives_the_bits_of_the_nodes_all_reduce(me: Rank) -> No
     stand_in = nullcontext() if torch.cuda.is_available() else a_card()
     for options, device in (({}, stand_in), ({"groups": 2}, nullcontext())):
         with scattering(me, schedule) as sizes:
-            with device, mock.patch.object(reduction, "put_slices", wraps=put_slices) as put:
+            with device, mock.patch.object(host_operations, "put_slices", wraps=put_slices) as put:
                 found = train(**options)
             is_aside = any(call.args[-1] for call in put.call_args_list)
             assert is_aside == (me.node == 0 and not isinstance(device, nullcontext))

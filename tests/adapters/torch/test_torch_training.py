@@ -449,7 +449,7 @@ def test_frozen_parameters_delay_no_other_parameters(me: Rank) -> None:
     for layer in model:
         layer.bias.requires_grad_(False)
     optimizer = wrapped(model, method="allreduce")
-    bundles = optimizer.gossip._training.reduction._bundles
+    bundles = optimizer.gossip._training.reduction._bundles.all
     assert [[name for name, _ in bundle.members] for bundle in bundles] == [
         ["0.weight", "1.weight", "2.weight"],
         ["0.bias", "1.bias", "2.bias"],

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import ExitStack, contextmanager
-from dataclasses import replace
-from typing import Any
 
 import torch
 
@@ -45,7 +43,7 @@ class DdpReduction(NodeReduction):
         self._any_joined = any_joined
         self._complete_bundles: set[int] = set()
         self._queue: list[Bundle] | None = None
-        self._beside_ddp, self._left_to_ddp = False, set[int]()
+        self._beside_ddp = False
         self._edits = EditedGradients(model)
 
     def forward(self, *, synchronized: bool) -> None:
@@ -58,25 +56,11 @@ class DdpReduction(NodeReduction):
     def separate(self, ids: Set[int]) -> None:
         """Prepare for a DDP that averages the gradients of these parameters by itself."""
         self._ends_last = self._beside_ddp = True
-        parts = (
-            replace(
-                bundle,
-                members=[m for m in bundle.members if (id(m[1]) in ids) == inside],
-                ready=set(),
-                launched=[],
-                flat=None,
-            )
-            for bundle in self._bundles
-            for inside in (False, True)
-        )
-        self._use([bundle for bundle in parts if bundle.members])
+        self._bundles.separate(ids)
 
     def leave_to_ddp(self, ids: Set[int]) -> None:
         """DDP itself averages the gradients of these parameters in the next backward pass."""
-        self._left_to_ddp |= ids
-
-    def _set_of(self, parameter: torch.Tensor) -> Any:
-        return None if id(parameter) in self._left_to_ddp else super()._set_of(parameter)
+        self._operations.left_to_ddp |= ids
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -89,7 +73,7 @@ class DdpReduction(NodeReduction):
         """See ``NodeReduction``; a script that edits its gradients may have every pass reduced."""
         if self._defers_passes:
             is_short = self._done_passes > 0
-            if self._edits.must_reduce_every_pass(self._parameters, is_short=is_short):
+            if self._edits.must_reduce_every_pass(self._bundles.parameters, is_short=is_short):
                 self.await_passes(1)
         super()._complete_gradients(again=again)
 
@@ -105,11 +89,11 @@ class DdpReduction(NodeReduction):
     def _launch_early(self, bundle: Bundle) -> None:
         if self._beside_ddp:  # Its results are in place only when backward ends.
             return
-        if self._set_of(bundle.members[0][1]) is None:  # No other rank takes part.
+        if self._operations.set_of(bundle.members[0][1]) is None:  # No other rank takes part.
             self._launch(bundle)
             return
         if self._queue is None:
-            self._queue = [b for b in self._waiting(self._unknown) if self._set_of(b.members[0][1])]
+            self._queue = [b for b in self._waiting(self._kinds.unknown) if self._operations.set_of(b.members[0][1])]
         self._complete_bundles.add(id(bundle))
         while self._queue and id(self._queue[-1]) in self._complete_bundles:
             self._launch(self._queue.pop())
@@ -119,46 +103,45 @@ class DdpReduction(NodeReduction):
             self._launch(bundle)
 
     def _ask_kinds(self) -> tuple[list[Named], torch.Tensor, object] | None:
-        self._launch_rest(but=self._unknown)  # Then all ranks have started the same operations.
+        self._launch_rest(but=self._kinds.unknown)  # Then all ranks have started the same operations.
         return super()._ask_kinds()
 
     def _at_end_of_backward(self) -> None:
         self._expected = False  # With ``backward_passes_per_step`` not every pass reduces.
         # Every rank's part of DDP's mean has been weighed, also where this rank had none.
-        self._averaged.weighed |= self._left_to_ddp & self._bundle_of.keys()
+        self._averaged.weighed |= self._operations.left_to_ddp & self._bundles.of.keys()
         try:
             super()._at_end_of_backward()
         finally:
-            self._left_to_ddp.clear()
+            self._operations.left_to_ddp.clear()
         if self._defers_passes:
-            self._edits.backward_ended(self._parameters)
+            self._edits.backward_ended(self._bundles.parameters)
 
     def _reduce(self) -> None:
         self._expected = False
         if not self.options.find_unused_parameters:
             super()._reduce()
             return
-        members = self._parameters
-        mine = [p.grad is not None and not self._following for p in members]  # Zeros are unused.
+        members = self._bundles.parameters
+        mine = [p.grad is not None and not self._operations.following for p in members]  # Zeros are unused.
         used = torch.tensor(mine, dtype=torch.int32, device="cpu")
         model, name = self._model, f"{self._reducers.prefix}.used"
         everywhere = model.method.needs.replicated and not model.session.roster.stays_alone
         everywhere &= not model.delegated  # Then the process set has all ranks.
         handle = None
-        if everywhere and not self._following:  # It travels beside the last gradients.
+        if everywhere and not self._operations.following:  # It travels beside the last gradients.
             flags, submit = [used.numpy()], model.session.operations.submit
             handle = submit("allreduce", name, flags, [used.shape], flags, op="max")
         super()._reduce()
         if handle is not None:
             handle.wait()
-        if everywhere and (self._following or self._any_joined()):
+        if everywhere and (self._operations.following or self._any_joined()):
             # A rank in ``join`` gets no result, so all ranks go by the averaged gradients.
             used, everywhere = torch.zeros_like(used), False
-        elif not everywhere and self._process_set is not None:
-            how = {"name": name, "op": horovod.Max, "process_set": self._process_set}
+        elif not everywhere and self._operations.process_set is not None:
             awaited = self._reducers.awaited("find unused parameters")
-            used = self._for_reduction(used)
-            watched(horovod.allreduce_async_(used, **how), lambda: awaited)
+            used, handle = self._operations.reduce_flags(used, "used", horovod.Max)
+            watched(handle, lambda: awaited)
         for p, is_used in zip(members, used.tolist(), strict=True):
             if not is_used and p.grad is not None and (everywhere or sparse.is_zero(local(p.grad))):
                 p.grad = None

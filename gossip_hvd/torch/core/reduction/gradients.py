@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
 from typing import Any
 
 import torch
 
-from gossip_hvd.buffer.layout import bucket_starts
 from gossip_hvd.failures.waits import Facts
 from gossip_hvd.torch.core.device.cuda import Streams
 from gossip_hvd.torch.core.operations import compat
@@ -22,16 +20,11 @@ from gossip_hvd.torch.core.operations.backend import (
     watched,
     without_result,
 )
-from gossip_hvd.torch.core.operations.dtensors import is_dtensor
 from gossip_hvd.torch.core.reduction import sparse
 from gossip_hvd.torch.core.reduction.flat import FlatGradients
 
 Named = tuple[str, torch.Tensor]
 Names = Mapping[torch.Tensor, str]
-
-BUCKET = 25 << 20
-"""The bytes that one operation reduces under ``attach``. It is DDP's bucket size, since gloo
-and NCCL fuse no operations."""
 
 _NOT_YET = object()
 
@@ -122,32 +115,6 @@ class Launched:
             if self._result is _NOT_YET:
                 self._result = None if self.handle is None else watched(self.handle, facts)
             return self._result
-
-
-def bundles_of(
-    named: Sequence[Named], groups: Sequence[Sequence[str]], nbytes: int, cuts: Container[str]
-) -> list[Bundle]:
-    """The user's groups, and all other parameters by neighbours of one dtype and device.
-
-    Neighbours share a bundle of about ``nbytes``, which is also cut before each parameter that
-    ``cuts`` names. Frozen ones are by themselves: they would hold the others back. So is each
-    DTensor, whose gradient PyTorch reduces.
-    """
-    sharded = [Bundle([one], sharded=True) for one in named if is_dtensor(one[1])]
-    named = [one for one in named if not is_dtensor(one[1])]
-    by_name = dict(named)
-    groups = [rest for group in groups if (rest := [name for name in group if name in by_name])]
-    bundles = [Bundle([(name, by_name[name]) for name in group], True) for group in groups]
-    grouped = {name for group in groups for name in group}
-    others = [one for one in named if one[0] not in grouped]
-    others.sort(key=lambda one: not one[1].requires_grad)
-    tensors = [
-        (p.numel() * p.element_size(), (p.dtype, p.device, p.requires_grad)) for _, p in others
-    ]
-    starts = bucket_starts(tensors, nbytes)
-    starts += [i for i, (name, _) in enumerate(others) if name in cuts]
-    bundles += [Bundle(others[a:b]) for a, b in pairwise(sorted({*starts, len(others)}))]
-    return bundles + sharded
 
 
 def gradients_of(members: Sequence[Named]) -> str:

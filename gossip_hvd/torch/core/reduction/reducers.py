@@ -23,7 +23,7 @@ from gossip_hvd.torch.core.device.device_memory import DeviceMemory
 from gossip_hvd.torch.core.operations.backend import horovod, watched
 from gossip_hvd.torch.core.operations.precision import host_float64
 from gossip_hvd.torch.core.reduction.replaced_gradients import average_over_all_ranks
-from gossip_hvd.torch.core.reduction.scatter import scattered_names
+from gossip_hvd.torch.core.reduction.scatter import SlicedTensors
 
 
 @dataclass(frozen=True)
@@ -75,6 +75,7 @@ class Reducers:
         weight: of this rank's samples.
         sharded: whether PyTorch reduces some of the gradients.
         sliced: whether nodes may reduce-scatter.
+        slices: says which gradients they may, before each round.
         shard_set: Horovod's set of this site's ranks with the same shards; None if there is one.
         overlaps: whether rounds may start during backward, as soon as gradients are averaged.
         cuts: the names of parameters that must begin a bundle of gradients. Only
@@ -96,7 +97,7 @@ class Reducers:
         self._fixed = None if model.scale_changes(summed=summed) else self._of_node()
         self.weight = sample_weight_of(session)
         self.sharded, self.shard_set = model.sharded, session.shard_set
-        self.sliced = model.factory.sliced
+        self.sliced, self.slices = model.factory.sliced, SlicedTensors(model)
         if model.delegated:
             self._ranks = range(session.world.size)
             self.process_set = horovod.global_process_set
@@ -111,10 +112,6 @@ class Reducers:
     def begin(self) -> HostAllReduce | None:
         """Begin a reduction or one of its passes; return its method if it spans all ranks."""
         return self._model.host.begin(self._model.method)
-
-    def scattered(self) -> set[str]:
-        """Return the gradients that the node may reduce-scatter before the next round."""
-        return scattered_names(self._model)
 
     @property
     def all_reduces_between_nodes(self) -> bool:

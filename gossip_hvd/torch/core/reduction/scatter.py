@@ -7,18 +7,24 @@ then overwritten. So the other half of the node's all-reduce would be sent for n
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import compress
 from typing import Any, cast
 
 import torch
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.allreduce.slices import slice_bytes
+from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.gradient_mean import is_all_reduce
 from gossip_hvd.job.agreement import gather_values
+from gossip_hvd.methods import AllReduce, Method, RoundedAllReduce
 from gossip_hvd.torch.core.device.cuda import Streams
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.backend import horovod
+
+SAME_IN_ALL_ROUNDS = AllReduce, RoundedAllReduce
+"""Other methods, such as a schedule, may plan an all-reduce for some rounds only."""
 
 
 def agree_on_slices(model: Model, *, has_nccl: bool) -> None:
@@ -29,17 +35,27 @@ def agree_on_slices(model: Model, *, has_nccl: bool) -> None:
         model.factory.sliced = all(gather_values(current.world, has_nccl, "the ranks' use of NCCL"))
 
 
-def scattered_names(model: Model) -> set[str]:
-    """Return the tensors of which the next round reads only this rank's slice."""
-    if not model.factory.sliced:
-        return set()
-    engine, ranks = model.engine, len(model.session.node_ranks)
-    if not is_all_reduce(engine.method, engine.plan(engine.reductions), len(engine.cluster.nodes)):
-        return set()
-    # Slices follow the memory, and the host library gets the values in the order of their indices.
-    in_order = cast(TorchMemory, engine.memory).row_major
-    fields = enumerate(engine.layout.fields)
-    return {field.name for i, field in fields if slice_bytes(field, ranks) and in_order[i]}
+class SlicedTensors:
+    """Says of which tensors a model's next round reads only this rank's slice."""
+
+    def __init__(self, model: Model) -> None:
+        self._model, self._names = model, frozenset[str]()
+        self._layout: Layout | None = None  # of those names
+        self._all_reduce: Method | None = None  # of which every round is known to be one
+
+    def names(self) -> frozenset[str]:
+        """Return their names; the model's nodes have agreed on slices."""
+        engine = self._model.engine
+        if (method := engine.method) is not self._all_reduce:
+            if not is_all_reduce(method, engine.plan(engine.reductions), len(engine.cluster.nodes)):
+                return frozenset()
+            self._all_reduce = method if type(method) in SAME_IN_ALL_ROUNDS else None
+        if engine.layout is not self._layout:
+            self._layout, ranks = engine.layout, len(engine.node_ranks)
+            # Slices follow the memory, and the host library gets values in the order of indices.
+            fields = compress(engine.layout.fields, cast(TorchMemory, engine.memory).row_major)
+            self._names = frozenset(field.name for field in fields if slice_bytes(field, ranks))
+        return self._names
 
 
 def begin_scatter(tensors: Sequence[torch.Tensor], name: str, op: Any, ranks: Any) -> Any:
