@@ -12,7 +12,16 @@ from gossip_hvd import messages
 from gossip_hvd.adapter import effects
 from gossip_hvd.adapter.optimizer_facts import OptimizerFacts
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.auto.candidates import ALL_REDUCES, LOSSY, QUANTIZED, ExchangeConfig, HostLibrary, candidates, rounding_float64, ruled_out_by_default
+from gossip_hvd.auto.candidates import (
+    ALL_REDUCES,
+    LOSSY,
+    QUANTIZED,
+    ExchangeConfig,
+    HostLibrary,
+    candidates,
+    rounding_float64,
+    ruled_out_by_default,
+)
 from gossip_hvd.auto.choices import FEW
 from gossip_hvd.auto.evidence import EvidenceRecord
 from gossip_hvd.auto.guards.rounding import RoundingGuard

@@ -41,11 +41,12 @@ def part_bytes(layout: Layout) -> int:
 
 
 def cut_into_parts(
-    layout: Layout, nodes: int, ranges: Iterable[int], *, quantized: bool
+    layout: Layout, nodes: int, ranges: Collection[int], *, quantized: bool
 ) -> ChunkGrid:
     """Return the parts' addresses; ``ranges`` has ``Layout.ranges`` of each size of a node."""
     large, largest = LARGE_IF_QUANTIZED if quantized else LARGE, part_bytes(layout)
-    edges = _edges_of_equal_messages(layout, nodes) if quantized else ()
+    has_one_range_each = max(ranges) == 1 and 0 < layout.nbytes <= nodes * largest
+    edges = _edges_of_equal_messages(layout, nodes) if quantized and has_one_range_each else ()
     return layout.part_grid(
         nodes, ranges, large, largest, largest, quantized=quantized, edges=edges
     )
@@ -61,7 +62,7 @@ def _edges_of_equal_messages(layout: Layout, parts: int) -> list[int]:
     sizes = [stop - start for start, stop in pairwise([*layout.offsets, layout.nbytes])]
     before = [*accumulate(map(mul, factors, sizes), initial=0)]
     edges = []
-    for load in (i * before[-1] // parts for i in range(parts if before[-1] else 0)):
+    for load in (i * before[-1] // parts for i in range(parts)):
         field = bisect_right(before, load) - 1
         address = layout.offsets[field] + (load - before[field]) // factors[field]
         edges.append(address // ALIGN * ALIGN)

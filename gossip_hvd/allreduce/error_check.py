@@ -102,7 +102,7 @@ class ErrorCheck:
     def forget(self) -> None:
         """Begin again, with other nodes or another codec; all ranks must call."""
         self.harmed = frozenset[int]()
-        self._interval, self._rounds_left, self._rounds = 1, 0, 0
+        self._rounds, self._interval = 0, 1  # so far, and from the last verdict to the next
         self._judged_at: Array | int = -STALE  # for each tensor, the round of its last verdict
         self._is_normalized = False
 
@@ -114,7 +114,7 @@ class ErrorCheck:
     @property
     def is_due(self) -> bool:
         """Whether the next quantized round is measured."""
-        return self._is_on and self._rounds_left <= 0
+        return self._is_on and bool(self._rounds >= np.max(self._judged_at) + self._interval)
 
     @property
     def may_recover_soon(self) -> bool:
@@ -128,7 +128,7 @@ class ErrorCheck:
 
     def measure_next(self) -> None:
         """Measure the next quantized round; all ranks must call."""
-        self._rounds_left = 0
+        self._interval = 0
 
     def accepts(self, verdict: Verdict | None, buckets: Buckets) -> bool:
         """Count a quantized round; return False if it must be repeated with more exact tensors.
@@ -143,7 +143,7 @@ class ErrorCheck:
             self.report(verdict, buckets)
         if not self.exact <= before:
             return False
-        self._rounds_left, self._rounds = self._rounds_left - 1, self._rounds + 1
+        self._rounds += 1
         return True
 
     def _take(self, harms: Array, noise: float) -> None:
@@ -152,8 +152,8 @@ class ErrorCheck:
             i for i, harm in enumerate(harms) if harm > 1 or (i in before and not 0 <= harm < limit)
         )
         self._judged_at = np.where(harms == UNKNOWN, self._judged_at, self._rounds)
-        self._interval = min(2 * self._interval, PERIOD) if self.harmed else PERIOD
-        self._rounds_left = self._interval = self._interval if self.harmed <= before else 1
+        longer = min(2 * self._interval or 1, PERIOD) if self.harmed else PERIOD
+        self._interval = longer if self.harmed <= before else 1
 
     def report(self, verdict: Verdict, buckets: Buckets) -> None:
         """Is told each verdict, after ``harmed`` has followed it."""

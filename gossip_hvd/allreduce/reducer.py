@@ -12,6 +12,7 @@ import numpy as np
 from gossip_hvd.allreduce.buckets import Buckets
 from gossip_hvd.allreduce.parts import travels_exactly
 from gossip_hvd.allreduce.running_rms import RunningRms
+from gossip_hvd.allreduce.slices import slice_bytes
 from gossip_hvd.allreduce.stages import CopyingStages, CpuStages, Stages
 from gossip_hvd.buffer.device import Device
 from gossip_hvd.buffer.layout import Layout
@@ -43,6 +44,9 @@ class AllReducer:
         self, layout: Layout, cluster: Cluster, rank: int, ranges: Mapping[int, int], sliced: bool
     ) -> None:
         self._place, self._sliced = (layout, cluster, rank, ranges), sliced
+        ranks = len(cluster.nodes[cluster.node_of(rank)]) if sliced else 1
+        # The results of the node's reduce-scatters may all wait until backward has ended.
+        self._bytes_of_slices = sum(slice_bytes(field, ranks) for field in layout.fields)
         self._buckets: dict[Codecs, Buckets] = {}
         self._key: object = None
         self.stages: Stages | None = None
@@ -75,7 +79,7 @@ class AllReducer:
         if self.order and self.collectives and self.collectives.stages.buckets is buckets:
             self.collectives.stages.keep_means(on_gpu=False)  # Collectives have their own memory.
             return self.collectives.stages  # The other ranks rely on it.
-        self.order, least = [], _bytes_on_gpu(buckets, rms) if device else 0
+        self.order, least = [], _bytes_on_gpu(buckets, rms) + self._bytes_of_slices if device else 0
         keeps_means = device is not None and reserve(least + buckets.bytes_of_means)
         has_room = keeps_means or (device is not None and reserve(least))
         key = buckets, shares, device, has_room

@@ -19,7 +19,7 @@ from gossip_hvd.buffer.layout import ALIGN, Chunk, Field, Layout
 from gossip_hvd.buffer.memory import Bytes, PlainMemory
 from gossip_hvd.buffer.mixing import Array, dtype_of
 from gossip_hvd.compression.codec import Codec, Side
-from gossip_hvd.compression.normalized import EMPTY, stored_squares
+from gossip_hvd.compression.normalized import EMPTY, OCTAVE
 from gossip_hvd.methods.plan import GRADIENTS
 
 Run = Callable[[Callable[[], None]], object]
@@ -98,11 +98,8 @@ class Sample:
             x = np.where(owners < 0, 0, np.where(owners % 3 == 1, awkward, x)).astype(
                 dtype_of(dtype)
             )
-        squares, age = (
-            stored_squares(2 ** random.uniform(-16, 2, owners.size)),
-            blocks((0, 1, 2, 2)),
-        )
-        squares = np.choose(age, [0, EMPTY, squares]).astype(np.uint16)
+        learned = random.integers(111 * OCTAVE, 129 * OCTAVE, owners.size)  # from 2⁻¹⁶ to 4
+        squares = np.choose(blocks((0, 1, 2, 2)), [0, EMPTY, learned]).astype(np.uint16)
         key = int(random.integers(2**64, dtype=np.uint64))
         return cls(layout, parts, owners >= 0, x, squares, key, masses)
 

@@ -353,15 +353,13 @@ class Layout:
         If they are ``quantized``, small fields such as biases join the chunk before them. That
         saves a message each, and costs no copy, since the chunk is encoded anyway.
 
-        ``edges`` take the place of equal cuts if each part is one range, in nodes of one rank.
+        ``edges`` take the place of equal cuts.
         """
         sizes = set(node_sizes)
         pieces = parts * max(sizes, default=1)
         is_striped = parts > 2 or quantized  # Collectives need each owner in each bucket.
         each = max(1, -(-self.nbytes // (pieces * stripe))) if stripe and is_striped else 1
-        if len(edges) != pieces * each + 1:
-            edges = even_cuts(self.nbytes, pieces * each)
-        spans = [Span(a, b) for a, b in pairwise(edges)]
+        spans = [Span(a, b) for a, b in pairwise(edges or even_cuts(self.nbytes, pieces * each))]
         grid = self._grid(spans, sizes, LARGEST_MESSAGE, self._grains(large))
         # Alignment may make a stripe a little longer.
         cut = list(self._cut(grid.chunks, largest + ALIGN * (each > 1)))

@@ -166,11 +166,5 @@ def depths(x: Array, squares: Array | None, codec: Codec) -> Array:
     return found
 
 
-def stored_squares(squares: Array) -> Array:
-    """Return mean squares in the 16 bits of ``Side.squares``."""
-    bits: Array = squares.astype(np.float32).view(np.int32) + 0x8000 >> 16
-    return bits.astype(np.uint16)
-
-
 def _whole(x: Array) -> Scattered:
     return ctypes.c_long(1), struct.pack("3l", x.size, 0, 0), struct.pack("P", x.ctypes.data)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 from itertools import pairwise
+from unittest import mock
 
 import pytest
 
 from gossip_hvd.allreduce.buckets import Buckets
+from gossip_hvd.allreduce.reducer import AllReducer
 from gossip_hvd.allreduce.slices import slice_bytes
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.compression.codec import CODECS
@@ -44,3 +46,14 @@ def test_each_rank_carries_its_slices_and_an_even_share_of_the_rest(sizes, codec
                     sliced += stop - start
         assert max(loads) < 1.1 * GPT2.nbytes / len(ranks)
         assert sliced > 0.93 * GPT2.nbytes or len(ranks) in (1, 5)
+
+
+def test_the_results_of_the_reduce_scatters_count_in_the_memory_of_the_gpu():
+    def beyond_scratch(sliced):
+        reducer = AllReducer(GPT2, Cluster(((0, 1), (2, 3))), 0, {2: 2}, sliced)
+        buckets, reserve = reducer.buckets((None, None)), mock.Mock(return_value=True)
+        reducer.stages_for(buckets, (), mock.Mock(on_device=False), mock.Mock(), reserve)
+        return reserve.call_args.args[0] - buckets.scratch_bytes - buckets.bytes_of_means
+
+    assert beyond_scratch(sliced=False) == 0
+    assert 0.49 * GPT2.nbytes < beyond_scratch(sliced=True) <= GPT2.nbytes / 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
+from reference_normalized import stored_squares
 
 from gossip_hvd.allreduce.error_check import PERIOD, STALE
 from gossip_hvd.auto.candidates import FIVE_LEVELS
@@ -11,7 +12,7 @@ from gossip_hvd.auto.evidence import EvidenceRecord
 from gossip_hvd.auto.guards.rounding import RoundingGuard
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.compression.codec import CODECS
-from gossip_hvd.compression.normalized import depths, stored_squares
+from gossip_hvd.compression.normalized import depths
 from gossip_hvd.methods import RoundedAllReduce
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.simulate import Simulation

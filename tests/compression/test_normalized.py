@@ -91,7 +91,7 @@ def test_the_fused_loops_have_the_bits_of_numpy(name, nodes):
     for row in rows[::-1]:  # This clears the padding, and leaves the first row in the tensors.
         memory.write(*whole, row.view(np.uint8))
         memory.read(*whole, row.view(np.uint8))
-    squares = normalized.stored_squares(random.lognormal(0, 4, size))
+    squares = reference.stored_squares(random.lognormal(0, 4, size))
     squares[8000:9600], squares[11_008:12_000] = 0, normalized.EMPTY
     side = Side(2**32 - 700, 640, squares=squares)
 

@@ -18,11 +18,15 @@ from gossip_hvd.compression.normalized import (
     SPIKE,
     STRIPE,
     WEIGHT,
-    stored_squares,
 )
 
 STEPS = (FIRST_SCALE + SCALE_STEP * np.arange(256, dtype=np.uint32)).view(np.float32)
 STEPS[NOT_FINITE] = np.nan
+
+
+def stored_squares(squares):
+    """Return mean squares in the 16 bits of ``Side.squares``."""
+    return (squares.astype(np.float32).view(np.int32) + 0x8000 >> 16).astype(np.uint16)
 
 
 def encode(codec, values, side):

@@ -97,7 +97,9 @@ def same_cuts_without_scatter():
     """Quantized bits depend on the parts, which are cut at the slices only with NCCL."""
     with (
         mock.patch.object(host_library, "has_nccl_for", return_value=True),
-        mock.patch("gossip_hvd.torch.core.reduction.scatter.SlicedTensors.names", return_value=set()),
+        mock.patch(
+            "gossip_hvd.torch.core.reduction.scatter.SlicedTensors.names", return_value=set()
+        ),
     ):
         yield
 

@@ -28,7 +28,11 @@ class SavedReplica(Check):
 
     def start(self) -> bool:  # noqa: D102
         model = model_of(self.sampler)
-        return super().start() and bool(model and model.traits.may_drift) and not self.sampler.is_sharded
+        return (
+            super().start()
+            and bool(model and model.traits.may_drift)
+            and not self.sampler.is_sharded
+        )
 
     def on_step(self, reading: Reading | None) -> None:
         """Count the exchanges since the save, and warn after the last one."""

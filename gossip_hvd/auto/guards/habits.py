@@ -32,7 +32,11 @@ class HabitCheck(Check):
     def start(self) -> bool:  # noqa: D102
         sampler, model = self.sampler, self.sampler.model()
         self.is_undecided = True
-        return sampler.chooses_method and not sampler.rank and bool(model and model.traits.has_local_steps)
+        return (
+            sampler.chooses_method
+            and not sampler.rank
+            and bool(model and model.traits.has_local_steps)
+        )
 
     def is_due(self) -> bool:  # noqa: D102
         sampler = self.sampler

@@ -93,7 +93,11 @@ class DdpReduction(NodeReduction):
             self._launch(bundle)
             return
         if self._queue is None:
-            self._queue = [b for b in self._waiting(self._kinds.unknown) if self._operations.set_of(b.members[0][1])]
+            self._queue = [
+                b
+                for b in self._waiting(self._kinds.unknown)
+                if self._operations.set_of(b.members[0][1])
+            ]
         self._complete_bundles.add(id(bundle))
         while self._queue and id(self._queue[-1]) in self._complete_bundles:
             self._launch(self._queue.pop())
@@ -103,7 +107,9 @@ class DdpReduction(NodeReduction):
             self._launch(bundle)
 
     def _ask_kinds(self) -> tuple[list[Named], torch.Tensor, object] | None:
-        self._launch_rest(but=self._kinds.unknown)  # Then all ranks have started the same operations.
+        self._launch_rest(
+            but=self._kinds.unknown
+        )  # Then all ranks have started the same operations.
         return super()._ask_kinds()
 
     def _at_end_of_backward(self) -> None:
@@ -123,7 +129,9 @@ class DdpReduction(NodeReduction):
             super()._reduce()
             return
         members = self._bundles.parameters
-        mine = [p.grad is not None and not self._operations.following for p in members]  # Zeros are unused.
+        mine = [
+            p.grad is not None and not self._operations.following for p in members
+        ]  # Zeros are unused.
         used = torch.tensor(mine, dtype=torch.int32, device="cpu")
         model, name = self._model, f"{self._reducers.prefix}.used"
         everywhere = model.method.needs.replicated and not model.session.roster.stays_alone

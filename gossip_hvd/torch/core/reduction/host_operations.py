@@ -18,7 +18,11 @@ from gossip_hvd.failures.waits import Facts
 from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.profiling import REDUCE, in_range
 from gossip_hvd.torch.core.device.cuda import Streams
-from gossip_hvd.torch.core.operations.backend import completes_on_device, on_supported_device, watched
+from gossip_hvd.torch.core.operations.backend import (
+    completes_on_device,
+    on_supported_device,
+    watched,
+)
 from gossip_hvd.torch.core.operations.backend import horovod as hvd
 from gossip_hvd.torch.core.operations.dtensors import is_dtensor, local
 from gossip_hvd.torch.core.reduction import fp16, sparse
@@ -184,7 +188,9 @@ class HostOperations:
         """
         if streams is None or launched.handle is None or not completes_on_device():
             return None
-        are_dense = all(id(parameter) not in self._kinds.sparse for _, parameter in launched.members)
+        are_dense = all(
+            id(parameter) not in self._kinds.sparse for _, parameter in launched.members
+        )
         are_there = all(tensor.device == streams.device for tensor, _ in launched.prepared)
         return streams if are_dense and are_there else None
 
@@ -264,7 +270,11 @@ class HostOperations:
             streams.aside(lambda: self._packing.unpack(shared))
         else:
             self._packing.unpack(copies)
-        rows = [m for m in launched.members if id(m[1]) in self._kinds.sparse] if self._kinds.sparse else []
+        rows = (
+            [m for m in launched.members if id(m[1]) in self._kinds.sparse]
+            if self._kinds.sparse
+            else []
+        )
         for _, parameter in rows:  # The optimizer may know no other kind.
             if parameter.grad is not None and not parameter.grad.is_sparse:
                 parameter.grad = parameter.grad.to_sparse(self._kinds.sparse[id(parameter)])

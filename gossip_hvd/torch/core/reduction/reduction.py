@@ -111,7 +111,9 @@ class NodeReduction:
         self.options, self._reducers = options, reducers
         self._kinds = GradientKinds(as_dense=options.sparse_as_dense)
         self._bundles, self._final = Bundles(named, options, reducers), FinalGradients()
-        self._operations = HostOperations(options, reducers, self._bundles, self._kinds, self._final)
+        self._operations = HostOperations(
+            options, reducers, self._bundles, self._kinds, self._final
+        )
         self._host_wait, self._sums = HostWait(), options.op == hvd.Sum
         self.is_private = self._has_all_reduced = False
         self._reduced: dict[int, torch.Tensor | None] = {}

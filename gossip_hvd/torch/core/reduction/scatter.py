@@ -30,7 +30,9 @@ SAME_IN_ALL_ROUNDS = AllReduce, RoundedAllReduce
 def agree_on_slices(model: Model, *, has_nccl: bool) -> None:
     """Let a new model's nodes reduce-scatter if every rank ``has_nccl`` for it; all must call."""
     current = model.session
-    is_plain = current.may_use_host and not (model.sharded or model.delegated or model.traits.may_gossip)
+    is_plain = current.may_use_host and not (
+        model.sharded or model.delegated or model.traits.may_gossip
+    )
     if is_plain and model.traits.may_all_reduce and max(current.cluster.node_sizes) > 1:
         model.factory.sliced = all(gather_values(current.world, has_nccl, "the ranks' use of NCCL"))
 

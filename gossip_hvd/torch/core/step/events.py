@@ -87,8 +87,9 @@ class Training:
         rates = self._corrected_rates = CorrectedRates(model, optimizer)
         self._examination, copies = examination, WeightCopies(optimizer, examination)
         self._examine_steps()
-        self.parameters = TrainedParameters(model, optimizer, named, segments, copies, rates)
-        self.parameters.keeps_frozen = options.is_switched_off
+        self.parameters = TrainedParameters(
+            model, optimizer, named, options, segments, copies, rates
+        )
         layout = self.parameters.layout()  # It may be refused: then older optimizers lose nothing.
         _take_over(self.parameters.names, name_of("DistributedOptimizer"))
         self.sampler, self.checks = observe_steps(model)
@@ -167,7 +168,10 @@ class Training:
         self, parameters: Sequence[torch.Tensor], averaged: Callable[[], bool], *, aside: bool
     ) -> None:
         """The round may send the chunks of these gradients, once the node has averaged them."""
-        if self._early and self._early.hold(parameters, averaged, aside) >= self.model.factory.batch_bytes:
+        if (
+            self._early
+            and self._early.hold(parameters, averaged, aside) >= self.model.factory.batch_bytes
+        ):
             self.model.ready(self._early.release(), self._early)
 
     def reducing(self) -> None:

@@ -112,7 +112,9 @@ class Examination:
         kind, self.behaviours = self._optimizer.kind, {}
         try:
             # A job that has not asked for the option must not notice further steps.
-            is_needed = model.traits.corrects_lr or (model.traits.has_local_steps and not outside_name(kind))
+            is_needed = model.traits.corrects_lr or (
+                model.traits.has_local_steps and not outside_name(kind)
+            )
             if is_needed and not self.facts.overwriter:
                 optimizer = self._optimizer.itself
                 self.behaviours = behaviours_of(optimizer, for_correction=model.traits.corrects_lr)

@@ -41,6 +41,7 @@ from gossip_hvd.torch.core.hooks.wrapped import WrappedOptimizer, weakly
 from gossip_hvd.torch.core.operations import compat, dtensors
 from gossip_hvd.torch.core.operations.backend import horovod
 from gossip_hvd.torch.core.reduction.gradients import Named
+from gossip_hvd.torch.core.reduction.reducers import ReductionOptions
 from gossip_hvd.torch.core.step.corrected_rates import CorrectedRates
 from gossip_hvd.torch.core.step.merged_state import TorchOptimizerState
 from gossip_hvd.torch.core.step.predicted_tensors import predictions_for
@@ -71,9 +72,8 @@ class TrainedParameters:
         offered: all names that the user gave, also of parameters that the optimizer may yet get.
         known: ids of all parameters that it trains, and of those that another one has taken over.
         exchanged: those that required a gradient when the engine was built.
-        keeps_frozen: whether those stay exchanged when they are frozen, with gradients of zero.
+        kept: the ids of those that stay exchanged when they are frozen, with gradients of zero.
             That is Horovod's rule, under which ranks may freeze different ones.
-        kept: the ids of those that do.
         resting: whether there are none; then steps make no rounds.
         copies: those that the optimizer keeps of them.
         sharding: which part of each this rank exchanges; None if the model is not sharded.
@@ -84,7 +84,6 @@ class TrainedParameters:
     """
 
     offered: Sequence[Named] = ()
-    keeps_frozen = False
     kept: frozenset[int] = frozenset()
 
     def __init__(
@@ -92,12 +91,13 @@ class TrainedParameters:
         model: Model,
         optimizer: WrappedOptimizer,
         named: Sequence[Named],
+        options: ReductionOptions,
         segments: Segments,
         copies: WeightCopies,
         rates: CorrectedRates,
     ) -> None:
         self._model, self._segments, self.copies = model, segments, copies
-        self._optimizer, self._rates = optimizer, rates
+        self._optimizer, self._rates, self._options = optimizer, rates, options
         self.state = TorchOptimizerState(optimizer)
         self.names = {p: name for name, p in named}
         self.known = set(map(id, self.names))
@@ -169,7 +169,7 @@ class TrainedParameters:
                 found.read_groups = self._rates.groups_by_parameter
         parameters = [by_name[n] for n in names if n in by_name]
         self.exchanged = {p for p in parameters if self._trains(p)}
-        self.kept = frozenset(map(id, self.exchanged if self.keeps_frozen else ()))
+        self.kept = frozenset(map(id, self.exchanged if self._options.is_switched_off else ()))
         self.resting = not self.exchanged
         places = {(len(parameters) - 1) * i // (SAMPLED - 1) for i in range(SAMPLED)}
         self._sampled, self.state_loaded = [parameters[i] for i in sorted(places)], False

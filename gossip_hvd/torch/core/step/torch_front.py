@@ -283,9 +283,8 @@ class TorchGossip(Gossip):
         try:
             super().load_state_dict(plain)
         except CheckpointError:  # on all ranks
-            parameters = self._training.parameters
-            if not parameters.rebuild_for(plain):
-                if not parameters.keeps_frozen:
+            if not self._training.parameters.rebuild_for(plain):
+                if not self._model.options.limit:
                     raise
                 plain = _in_layout_of(self._model.engine, plain)
             super().load_state_dict(plain)
@@ -295,15 +294,17 @@ class TorchGossip(Gossip):
 
 
 def _in_layout_of(engine: Engine, plain: Any) -> Any:
-    """Return a saved state as if it had this engine's layout, for the baseline.
+    """Return a saved state as if it had this engine's layout, for the default and the baseline.
 
-    There the layout depends on whether a layer was frozen before or after wrapping, and Horovod's
-    all-reduce keeps nothing for a parameter.
+    A script may freeze a layer before or after it restores, as under Horovod. An all-reduce needs
+    nothing that is kept for a parameter: it learns the running RMS again.
     """
-    if not (isinstance(plain, Mapping) and isinstance(plain.get("state"), Mapping)):
-        return plain  # It is refused as damaged.
+    layout = fingerprint(engine.layout)
+    is_state = isinstance(plain, Mapping) and isinstance(plain.get("state"), Mapping)
+    if not is_state or plain.get("layout", layout) == layout:
+        return plain  # It is refused again, for another cause.
     state = {**plain["state"], "segments": engine.state.segments}
-    return {**plain, "layout": fingerprint(engine.layout), "state": state}
+    return {k: v for k, v in plain.items() if k != "rms"} | {"layout": layout, "state": state}
 
 
 def _arrays_as(convert: Callable[[Any], Any], value: Any) -> Any:
