@@ -16,16 +16,12 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.compiled import library
-from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.buffer.mixing import Array, pointer
 from gossip_hvd.compression.rows import Rows
 
 MARGIN = 8.0
 """The spacing is that of a value which is so many steps further from zero, as x may be."""
-
-EXPONENT = 0x7F800000
-"""The bits of a float32 that hold the power of two below its magnitude."""
 
 
 class Precision(NamedTuple):
@@ -60,15 +56,7 @@ def rounded_for_mixing(values: Array, steps: Array, rows: Rows, precision: Preci
     """
     with np.errstate(over="ignore"):
         margins = (MARGIN * steps).astype(np.float32)
-    if mixing.fit(values):
-        out = np.empty_like(values)
-        of_rows = ctypes.c_long(rows.count), *map(mixing.pointer, (rows.sizes, margins))
-        constants = map(ctypes.c_float, precision)
-        library().gossip_round(*of_rows, *constants, *map(mixing.pointer, (values, out)))
-        return out
-    with np.errstate(over="ignore", invalid="ignore"):
-        sizes = np.abs(values) + rows.spread(margins)
-        powers = (sizes.view(np.int32) & EXPONENT).view(np.float32)
-        once = np.maximum(powers, np.float32(precision.least)) * np.float32(precision.magic)
-        twice = once + once
-        return np.where(np.isfinite(twice), values + once - once + twice - twice, values)
+    values, out = np.require(values, np.float32, "CAW"), np.empty(values.size, np.float32)
+    of_rows = ctypes.c_long(rows.count), pointer(rows.sizes), pointer(margins)
+    library().gossip_round(*of_rows, *map(ctypes.c_float, precision), pointer(values), pointer(out))
+    return out

@@ -17,8 +17,8 @@ import tensorflow as tf
 
 from gossip_hvd.adapter.effects import is_own_compressor
 from gossip_hvd.adapter.fp16_range import least_peak, leaves_fp16
-from gossip_hvd.adapter.variables.framework import NodeAverage
-from gossip_hvd.adapter.variables.host_routes import EXACT, FP16, HostRoutes, routed
+from gossip_hvd.adapter.variables.framework import NodeAverage, Routes
+from gossip_hvd.adapter.variables.host_routes import EXACT, FP16, routed
 from gossip_hvd.adapter.variables.packing import unpacked
 from gossip_hvd.buffer.layout import bucket_bytes, bucket_starts
 from gossip_hvd.job import session
@@ -98,7 +98,7 @@ def _show_range_of_fp16(means: Sequence[Any], tensors: Sequence[Any], how: NodeA
     return tf.math.is_finite(total) & (tf.reduce_min(peaks) >= least)
 
 
-def _average_by_route(gradients: Sequence[Any], how: NodeAverage, routes: HostRoutes) -> list[Any]:
+def _average_by_route(gradients: Sequence[Any], how: NodeAverage, routes: Routes) -> list[Any]:
     """Trace all routes, of which each run takes one; no bundle waits for another's gradients."""
     route = tf.cast(ask_at_start(routes.key, routes.choose), tf.int32)
     branches = [(one, None) for one in routes.over_all_ranks(how)]

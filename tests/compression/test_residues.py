@@ -141,7 +141,7 @@ def test_one_loop_decodes_and_mixes_as_separate_ones_do(width, threads, renews, 
 
 
 @pytest.mark.parametrize("dtype", half_precision.PRECISIONS)
-def test_half_of_a_value_that_is_rounded_for_mixing_fits_16_bits(dtype, monkeypatch):
+def test_half_of_a_value_that_is_rounded_for_mixing_fits_16_bits(dtype):
     random, rows = np.random.default_rng(0), Rows(ROW + 32, ROW)
     x = (random.normal(size=rows.size) * 10 ** random.uniform(-9, 3, rows.size)).astype("f4")
     x[:4] = 0, np.inf, np.nan, 3e38
@@ -150,8 +150,12 @@ def test_half_of_a_value_that_is_rounded_for_mixing_fits_16_bits(dtype, monkeypa
     assert rounded[:4].tobytes() == x[:4].tobytes()
     assert np.array_equal((rounded[4:] / 2).astype(dtype_of(dtype)).astype("f4"), rounded[4:] / 2)
     np.testing.assert_allclose(rounded, x, rtol=0.012, atol=1e-4)
-    monkeypatch.setattr(half_precision.mixing, "FEWEST", x.size + 1)  # NumPy takes short arrays.
-    assert half_precision.rounded_for_mixing(*given).tobytes() == rounded.tobytes()
+    least, magic = np.float32(given[3])
+    with np.errstate(over="ignore", invalid="ignore"):
+        sizes = np.abs(x) + rows.spread(np.float32(half_precision.MARGIN) * given[1])
+        once = np.maximum((sizes.view(np.int32) & 0x7F800000).view(np.float32), least) * magic
+        expected = np.where(np.isfinite(2 * once), x + once - once + 2 * once - 2 * once, x)
+    assert expected.tobytes() == rounded.tobytes()
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,6 @@ from typing import Any, Protocol
 from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.host_reduction import Devices
 from gossip_hvd.adapter.model import Model
-from gossip_hvd.adapter.variables.host_routes import HostRoutes
 from gossip_hvd.adapter.variables.overlap import BucketSource, UpdateRule
 from gossip_hvd.adapter.variables.packing import Pack
 from gossip_hvd.buffer.layout import Field
@@ -27,6 +26,16 @@ Compute = Callable[[Mapping[int, Any]], dict[int, Any]]
 Shortcut = Callable[[Mapping[int, Any], Compute], dict[int, Any]]
 """Returns what a function computes from some dense tensors. In steps in which it is known to leave
 them unchanged, nothing waits for it, and it may be given empty tensors in their place."""
+
+
+class Routes(Protocol):
+    """The ways in which a model's gradients may be averaged; see ``host_routes.py``."""
+
+    key: str
+    needs_exact: Callable[[], bool] | None
+
+    def over_all_ranks(self, how: NodeAverage) -> list[NodeAverage]: ...  # noqa: D102
+    def choose(self) -> int: ...  # noqa: D102
 
 
 @dataclass(frozen=True)
@@ -67,7 +76,7 @@ class NodeAverage:
     prefix: str = field(default="", compare=False)
     names: tuple[str, ...] = field(default=(), compare=False)
     in_order: bool = field(default=False, compare=False)
-    routes: HostRoutes | None = field(default=None, compare=False, repr=False)
+    routes: Routes | None = field(default=None, compare=False, repr=False)
     exact: NodeAverage | None = field(default=None, compare=False, repr=False)
     note_gradients: Callable[..., None] | None = field(default=None, compare=False, repr=False)
     fields: Sequence[int] = field(default=(), compare=False, repr=False)

@@ -6,13 +6,12 @@ has a branch for each, since its operations name their process set by a number.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gossip_hvd.adapter.model import Model
-
-if TYPE_CHECKING:
-    from gossip_hvd.adapter.variables.framework import NodeAverage
+from gossip_hvd.adapter.variables.framework import NodeAverage
 
 EXACT, FP16 = 0, 1
 """The positions of the routes over all ranks; the second exists only if the host offers fp16."""
@@ -34,7 +33,9 @@ class HostRoutes:
     def __init__(self, model: Model, fp16: Any) -> None:
         self._model, self._fp16 = model, fp16
         self.key = model.key
-        self.needs_exact = model.unused.tape_begins if model.steps_later else None
+        self.needs_exact: Callable[[], bool] | None = (
+            model.unused.tape_begins if model.steps_later else None
+        )
 
     def over_all_ranks(self, how: NodeAverage) -> list[NodeAverage]:
         """Return the first routes; on these no gradient is weighed by its node's size."""

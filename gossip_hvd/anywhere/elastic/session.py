@@ -86,6 +86,10 @@ class LastingSession(Session):
         """By the number of each model, its gradient reductions so far."""
         return {number: model.reductions for number, model in [*self.models.items()]}
 
+    def newest_model_has_trained(self) -> bool:
+        """Return whether the model that was made last has reduced gradients."""
+        return bool(self.reductions().get(self.model_count - 1))
+
     def shuffle(self, shard: Sequence[Bytes], batch: int, seed: int) -> RingShuffle:
         """Return a ring shuffle whose ring is made anew, of the live ranks, in every epoch."""
         return LastingShuffle(shard, batch, self.job, self.world, seed)
@@ -190,7 +194,13 @@ def lasting_session(MPI: Any, comm: Any, watch: Watch, arguments: dict[str, Any]
         collectives,
         job=job,
     )
-    session.recovery = LastingRecovery(session)
+    session.recovery = LastingRecovery(
+        session,
+        session.job,
+        session.roster,
+        session.newest_model_has_trained,
+        session.observe_new_nodes,
+    )
     if len(cluster.flat.nodes) > len(cluster.nodes) and not (
         session.roster.joins_sites or world.rank
     ):
