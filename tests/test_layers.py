@@ -359,9 +359,8 @@ WIDEN_THEMSELVES = (
     "torch/core/operations/precision.py",
     "torch/core/device/scaled.py",
     "torch/core/device/top_k.py",
-    "torch/core/step/regular_steps.py",
 )
-"""The function that all others call, and the code that runs on CUDA only."""
+"""The function that all others call, and the codecs that run on CUDA only."""
 
 WIDENS = re.compile(r"\.double\(\)$|\b(to|type|as_tensor)\([^()]*torch\.(float64|double)\b")
 

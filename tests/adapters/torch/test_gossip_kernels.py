@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from functools import partial
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -17,14 +18,17 @@ from installed import has, needs
 from test_torch_device import CPU, Allocations, Nodes
 
 from gossip_hvd.buffer.device import Event
+from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.buffer.mixing import dtype_of
 from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.compression.rows import ROW, Rows
+from gossip_hvd.engine.weights.edits import places_in
 from gossip_hvd.methods import Crossover, GossipGraD
 from gossip_hvd.methods.drift_correction import DriftCorrection
 from gossip_hvd.methods.plan import VARIANCE
 from gossip_hvd.torch.core.device import kernel_check
-from gossip_hvd.torch.core.device.device_memory import DeviceMemory
+from gossip_hvd.torch.core.device.device_memory import DeviceMemory, memory_for
+from gossip_hvd.torch.core.device.tensor_memory import field_of
 
 pytestmark = [
     needs("triton", "3.6", "a kernel"),
@@ -35,7 +39,7 @@ if has("triton", "3.6"):
     import triton
     from triton.backends.compiler import GPUTarget
 
-    from gossip_hvd.torch.core.device import kernels, mixing_check, modulo, modulo_check
+    from gossip_hvd.torch.core.device import kernels, mixing_check, modulo, modulo_check, sampling
 
 DTYPES = "float32", "bfloat16", "float16"
 
@@ -224,3 +228,31 @@ def test_three_kernels_quantize_every_dtype_and_round_as_c_does(wire, built):
         batch.decode(batch.received([np.zeros(count * (8 + 64 * WIDTHS[wire].bits), np.uint8)]))
         batch.difference([(0.5, np.arange(count // 2), np.zeros(count // 2 * ROW, "f4"))])
     assert_exact(built, 3)
+
+
+@pytest.mark.parametrize("arch", [80])
+def test_one_kernel_samples_every_dtype(built):
+    for dtype in kernels.DTYPES:
+        sampling.first_difference(dtype, upload, at_once)
+    assert_exact(built, 1)
+
+
+def test_a_kernel_samples_the_weights_wherever_they_lie():
+    tensors = [torch.randn(n, 9).to(getattr(torch, d)) for d in kernels.DTYPES for n in (0, 3, 99)]
+    tensors += [torch.randn(30, 40).t(), torch.randn(300, dtype=torch.complex64)]
+    layout = Layout.blocks([field_of(f"{i}", tensor) for i, tensor in enumerate(tensors)])
+    ordered = [tensors[int(field.name)] for field in layout.fields]
+    places = [places_in(field.size) for field in layout.fields]
+    with a_card():
+        memory = memory_for(Crossover(), layout, ordered, (), None)
+
+    def is_right():
+        return np.array_equal(memory.start_sample(places)(), memory.sample(places))
+
+    with mock.patch.object(sampling, "gather", wraps=sampling.gather) as gather:
+        assert is_right()
+        tensors[1].set_(torch.randn(3, 9))
+        assert is_right()
+        tensors[2].set_(torch.randn(99, 18)[:, ::2])  # PyTorch reads a tensor with gaps.
+        assert is_right()
+    assert gather.call_count == 2

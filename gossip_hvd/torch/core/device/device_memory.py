@@ -37,6 +37,7 @@ from gossip_hvd.buffer.layout import Chunk, Layout
 from gossip_hvd.buffer.memory import Bytes
 from gossip_hvd.buffer.mixing import Array, dtype_of, name_of
 from gossip_hvd.compression.modulo import Modulo
+from gossip_hvd.compression.rows import ROW
 from gossip_hvd.compression.sparse import TopK
 from gossip_hvd.engine.arithmetic.device_stage import runs_on_device
 from gossip_hvd.job import session
@@ -110,12 +111,12 @@ class Scattered(NamedTuple):
         """Return an uninitialized flat tensor with the batch's dtype and device."""
         return torch.empty(size, dtype=self.dtype, device=self.device)
 
-    def pack(self) -> torch.Tensor:
-        """Return a flat copy."""
+    def pack(self, zeros: torch.Tensor | None = None) -> torch.Tensor:
+        """Return a flat copy; ``zeros`` that are as long as every gap save an operation."""
         ends = [0, *(start + len(part) for start, part in self.parts)]
         gaps = [a - b for a, b in zip([*(s for s, _ in self.parts), self.size], ends, strict=True)]
-        longest = max(gaps)
-        zeros = torch.zeros(longest, dtype=self.dtype, device=self.device) if longest else None
+        if (longest := max(gaps)) > (0 if zeros is None else len(zeros)):
+            zeros = torch.zeros(longest, dtype=self.dtype, device=self.device)
         pieces = []
         for gap, (_, part) in zip(gaps, [*self.parts, (0, None)], strict=True):
             pieces += [zeros[:gap]] if gap and zeros is not None else []
@@ -158,6 +159,8 @@ class DeviceMemory(TorchMemory, Device):
         self._reduced_versions: list[int] | None = None
         self._quantizers: dict[tuple[Any, str], Quantizer | None] = {}
         self._mixes: dict[str, bool] = {}
+        self._last_sample: tuple[Sequence[Array], list[int], torch.Tensor | None] = (), [], None
+        self._padding = self.allocate(4 * ROW)  # zeros, which fill a row in every narrow dtype
         self._last_peak = 0
         self._peak_of_program = 0
         self._pinned: weakref.WeakValueDictionary[int, Bytes] = weakref.WeakValueDictionary()
@@ -213,7 +216,25 @@ class DeviceMemory(TorchMemory, Device):
         """See ``Device.start_sample``."""
         if _in_background():  # The program's next kernels would not wait for the side stream.
             return self.sample(places).copy
-        return self.start_copy(self._sampled_in_batches(places))
+        if (table := self._table_of_sample(places)) is None:
+            return self.start_copy(self._sampled_in_batches(places))
+        from gossip_hvd.torch.core.device.sampling import gather  # It imports Triton.
+
+        return self.start_copy(gather(table))
+
+    def _table_of_sample(self, places: Sequence[Array]) -> torch.Tensor | None:
+        """Return where a kernel finds the sample, without a copy of the model; None if none can."""
+        weights = self.parts(range(len(self._parameters)), self._parameters)
+        dtypes = [field.dtype for field in self.layout.fields]
+        if not all(map(self._mixes.get, dtypes)) or self.misfits(range(len(weights)), weights):
+            return None
+        addresses, (known_places, known, table) = [x.data_ptr() for x in weights], self._last_sample
+        if places is not known_places or addresses != known:
+            from gossip_hvd.torch.core.device.sampling import table_of  # It imports Triton.
+
+            table = self.to_device(table_of(addresses, dtypes, places))
+            self._last_sample = places, addresses, table
+        return table
 
     def all_reduce_stages(self, buckets: Any, masses: Sequence[float], rms: Any) -> Any:
         """See ``Device.all_reduce_stages``."""
@@ -356,7 +377,8 @@ class DeviceMemory(TorchMemory, Device):
         if size == len(values):
             return values
         parts = [*zip(starts, torch.split(values, sizes), strict=True)]
-        return Scattered(parts, size, values.dtype, values.device).pack()
+        zeros = self._padding.view(values.dtype)
+        return Scattered(parts, size, values.dtype, values.device).pack(zeros)
 
     def aside(self, work: Callable[[], Any]) -> Event:
         """See ``Device.aside``."""
@@ -387,9 +409,10 @@ class DeviceMemory(TorchMemory, Device):
         """See ``Device.can_mix``."""
 
         def self_test() -> str:
-            from gossip_hvd.torch.core.device.mixing_check import first_difference
+            from gossip_hvd.torch.core.device import mixing_check, sampling
 
-            return first_difference(dtype, self._upload, self.aside)
+            given = dtype, self._upload, self.aside
+            return mixing_check.first_difference(*given) or sampling.first_difference(*given)
 
         if dtype not in self._mixes:
             self._mixes[dtype] = passes_for_gossip((self._device, dtype), self_test, "mix")

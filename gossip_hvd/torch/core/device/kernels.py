@@ -292,3 +292,19 @@ def difference(
     if is_first == 0:
         term = tl.load(change + index, exists, 0.0) + term
     tl.store(change + index, term, exists)
+
+
+SINGLE = tl.constexpr(1)
+"""The values in a row of the table of ``gather``."""
+
+
+@unspecialized
+def gather(rows, table, out, ROWS: tl.constexpr):
+    """Write in float32 the values whose addresses and dtypes are the rows of a table."""
+    row = tl.program_id(0) * ROWS + tl.arange(0, ROWS)
+    exists = row < rows
+    address, kind = tl.load(table + 2 * row, exists, 0), tl.load(table + 2 * row + 1, exists, -1)
+    x = tl.zeros([ROWS], tl.float32)
+    for dtype in tl.static_range(FLOAT64 + 1):
+        x = tl.where(kind == dtype, _load(address, 0, kind == dtype, dtype, tl.float32), x)
+    tl.store(out + row, x, exists)

@@ -28,7 +28,7 @@ from gossip_hvd.methods.host_allreduce import HostAllReduce
 from gossip_hvd.methods.plan import BACKWARD, GRADIENTS
 from gossip_hvd.methods.recipes import AUTO
 from gossip_hvd.torch.core.device import cuda
-from gossip_hvd.torch.core.device.device_memory import NodeGroup, memory_for
+from gossip_hvd.torch.core.device.device_memory import DeviceMemory, NodeGroup, memory_for
 from gossip_hvd.torch.core.device.footprint import check_memory
 from gossip_hvd.torch.core.device.tensor_memory import (
     COMPLEX,
@@ -273,7 +273,11 @@ class TrainedParameters:
 
     def remember(self) -> None:
         """Take a sample of the weights as gossip leaves them."""
-        self._seen = [part.clone() for part in self._sample()]
+        parts = self._sample()
+        if isinstance(self._memory, DeviceMemory):  # One operation copies them all.
+            self._seen = [*torch._foreach_mul(parts, 1)]
+        else:
+            self._seen = [part.clone() for part in parts]
 
     def notice_load(self) -> None:
         """Forget the exchange in flight if other weights came with a state of the optimizer.

@@ -96,8 +96,9 @@ def copied_together(inputs: Sequence[Inputs], weights: Sequence[torch.Tensor]) -
     for state in states:
         for name, value in state.items():
             if isinstance(value, torch.Tensor):
-                alike[is_elementwise(name, value), value.dtype, value.device].append((state, name))
+                alike[value.dtype, value.device].append((state, name))
     for entries in alike.values():
+        entries.sort(key=lambda entry: entry[1] == "step")  # Counts would misalign the others.
         originals = [state[name].detach().reshape(-1) for state, name in entries]
         copies = torch.split(torch.cat(originals), [*map(len, originals)])
         for (state, name), copy in zip(entries, copies, strict=True):

@@ -329,7 +329,9 @@ class Predictions(ReadyGradients):
                 self._irregularity = ""
 
     def _as_predicted(self, scale: float) -> bool:
-        probes, before, found = [*self._probes.values()], *self._probed_weights()
+        probes = [*self._probes.values()]
+        before = torch.cat([flat(one.weights)[:VALUES] for one in probes])
+        found = torch.cat(self._probed_weights())
         expected = self._stepped_probes(probes, 1.0 if is_one(scale) else scale)
         if is_one(scale):
             return torch.equal(expected, found)
@@ -339,11 +341,11 @@ class Predictions(ReadyGradients):
     def _start_comparison(self, scaling: Scaling) -> _Comparison:
         """Step the probes on a GPU, and start to copy them and the norms to the host, together."""
         assert self._device is not None
-        probes, before, found = [*self._probes.values()], *self._probed_weights()
-        numbers, factor = scaling.on_gpu()
+        probes, (numbers, factor) = [*self._probes.values()], scaling.on_gpu()
+        before = torch.cat([one.weights for one in probes])
         self._step.in_place([_scaled(one, factor) for one in probes], 1.0)
-        stepped = (one.weights for one in probes)
-        copied = self._device.start_copy(torch.cat([numbers, before, *stepped, found]))
+        stepped, found = [one.weights for one in probes], self._probed_weights()
+        copied = self._device.start_copy(torch.cat([numbers, before, *stepped, *found]))
         return _Comparison(scaling, copied, len(numbers), _rounding_of(probes))
 
     def _judge_last_step(self) -> None:
@@ -351,17 +353,16 @@ class Predictions(ReadyGradients):
         if self._unjudged is None:
             return
         (scaling, copied, first_weight, eps), self._unjudged = self._unjudged, None
-        numbers, values = np.split(copied(), [first_weight])
+        numbers, values = np.split(copied().astype(np.float64), [first_weight])
         _, expected, found = weights = values.reshape(3, -1)
         self._judge(
             scaling.with_numbers(numbers).factor(),
             lambda c: np.array_equal(expected, found) if is_one(c) else is_same_move(weights, eps),
         )
 
-    def _probed_weights(self) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the weights of the probes before the step, and the model's in their places."""
-        before = torch.cat([flat(one.weights)[:VALUES] for one in self._probes.values()])
-        return before, torch.cat([flat(self._weights(i))[:VALUES] for i in self._probes])
+    def _probed_weights(self) -> list[torch.Tensor]:
+        """Return the model's weights in the place of each probe."""
+        return [flat(self._weights(i))[:VALUES] for i in self._probes]
 
     def _stepped_probes(self, probes: Sequence[Inputs], scale: float) -> torch.Tensor:
         return self._step.stepped(probes, scale)

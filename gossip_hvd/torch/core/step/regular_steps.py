@@ -39,11 +39,12 @@ class Scaling(NamedTuple):
     def on_gpu(self) -> tuple[torch.Tensor, torch.Tensor]:
         """Return, without a wait, what ``with_numbers`` needs, and what ``factor`` would be.
 
-        Both are in float64. The factor is exactly 1 if it ``is_one``.
+        The factor is exactly 1 if it ``is_one``.
         """
-        numbers = self.now.double()
+        numbers = self.now
         if any(self.before):
-            factor = torch.linalg.vector_norm(numbers) / math.hypot(*self.before)
+            norm = torch.linalg.vector_norm(numbers, dtype=torch.float64)
+            factor = norm / math.hypot(*self.before)
         else:
             factor = numbers.new_full((), self.usual)
         if self.loss_scale is not None:
