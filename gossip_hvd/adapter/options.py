@@ -78,7 +78,7 @@ recipe: by default ``GOSSIP_HVD_RECIPE``. ``"auto"`` measures the link, and choo
 lr_correction: True gives the steps the length that they have under Horovod. With Adam,
     other normalizing optimizers or clipping, gossip shortens them by up to √nodes; the job
     measures that factor, and multiplies the learning rate by it during each step. By
-    default ``GOSSIP_HVD_LR_CORRECTION``, else off with a warning, which False silences.
+    default ``GOSSIP_HVD_LR_CORRECTION``, else off.
 drift_correction: True keeps the replicas of gossip closer together, which saves steps on
     8 nodes or more. A delayed node sends its weights plus the part of its last step that
     momentum will repeat, some rounds also mix Adam's second moment, and the factor of

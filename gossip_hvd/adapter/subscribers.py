@@ -14,5 +14,5 @@ def observe_steps(model: Model) -> tuple[StepSampler, Checks]:
     sampler = StepSampler(model)
     sampler.subscribe(Corrector(sampler))
     checks = Checks(sampler)
-    sampler.subscribe(StepWindows(sampler))  # Last, so that its report has the present step.
+    sampler.subscribe(StepWindows(sampler))
     return sampler, checks

@@ -44,9 +44,3 @@ class ModelTraits:
     def corrects_lr(self) -> bool:
         """Whether ``lr_correction`` is on, and has steps to correct."""
         return self.has_local_steps and bool(self._options.lr_correction)
-
-    @property
-    def watches_lr(self) -> bool:
-        """Whether the job is to be told of short steps; an outer optimizer lengthens them."""
-        is_open = self._options.lr_correction is None
-        return self.has_local_steps and is_open and not self._method.anchored

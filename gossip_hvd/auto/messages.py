@@ -151,15 +151,6 @@ def changed_ratio(before: str, after: str, probe: LinkProbe, number: int) -> str
     )
 
 
-def try_auto(given: tuple[str, ...] = ()) -> str:
-    """Advise a job with fixed options, among which it has given these."""
-    without = f" Leave out {' and '.join(given)}, so that the job may choose." if given else ""
-    return (
-        f"Try {METHOD_AUTO}, which measures what is faster, or add {RECIPE_AUTO} to keep your "
-        f"method.{without}"
-    )
-
-
 def auto_would_take(found: Forecast, before: float, *, all_reduces: bool) -> str:
     """Say what to try for an observed run whose steps take so many seconds."""
     step = f"a step should take {in_words(found.step)} or somewhat more, not {in_words(before)}"

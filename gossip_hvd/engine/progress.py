@@ -265,7 +265,7 @@ def drive(steps: Steps) -> None:
     with waiting(NOTHING) as wait, collector_paused():
         for subject in steps:
             # After so long a poll the processor is the limit, and a sleep would delay the peer too.
-            if _was_arithmetic(cpu_time):
+            if time.thread_time() - cpu_time >= LONGEST_PAUSE:
                 since = time.monotonic()
             wait.subject = subject
             before, last = last, subject.moved()
@@ -276,24 +276,6 @@ def drive(steps: Steps) -> None:
                 else:
                     os.sched_yield()
             cpu_time = time.thread_time()
-        _was_arithmetic(cpu_time)
-
-
-class _Arithmetic:
-    seconds = 0.0
-
-
-def _was_arithmetic(cpu_time: float) -> bool:
-    """Return whether the poll since this processor time was a long one, and count it if so."""
-    seconds = time.thread_time() - cpu_time
-    if seconds >= LONGEST_PAUSE:
-        _Arithmetic.seconds += seconds
-    return seconds >= LONGEST_PAUSE
-
-
-def seconds_of_arithmetic() -> float:
-    """Return how much of ``waits.seconds_waited`` was spent on encoding and mixing."""
-    return _Arithmetic.seconds
 
 
 def _seconds_to_sleep(since: float, cpu_time: float) -> float:

@@ -45,10 +45,9 @@ class GraphWaits:
         """Note that a graph has begun an operation; it replaces an earlier one with this key."""
         self._begun[key] = _Operation(time.monotonic(), facts)
 
-    def end(self, key: Hashable) -> float:
-        """Note that the operation has ended, and return its seconds; 0 if none had begun."""
-        operation = self._begun.pop(key, None)
-        return time.monotonic() - operation.began if operation else 0.0
+    def end(self, key: Hashable) -> None:
+        """Note that the operation has ended, if it had begun."""
+        self._begun.pop(key, None)
 
     def look(self, now: float) -> None:
         """Announce the operations that last, and withdraw those that are over."""

@@ -38,9 +38,7 @@ from gossip_hvd.settings import (
 )
 from gossip_hvd.topology.sites import Sites, read
 from gossip_hvd.transport import FAR
-from gossip_hvd.transport.backlog import tcp_sockets
 from gossip_hvd.transport.mpi.implementations import launcher_rank
-from gossip_hvd.transport.rdma import RdmaMonitor, active_devices, near_connections
 from gossip_hvd.transport.world import World
 
 NUMBERS: dict[str, Callable[[Session], int]] = {
@@ -164,11 +162,9 @@ def init(
                 "Horovod is already initialised: replace `import horovod.… as hvd` by "
                 "`import gossip_hvd.… as hvd` and call only its init()."
             )
-        not_of_the_job = tcp_sockets()
         _session = _start(arguments, network)
         _route_messages(_session)
         backend().job_started(_session)
-        _watch_for_unused_rdma(_session, tcp_sockets() - not_of_the_job)
         hand_down(lambda: {name: number(name) for name in NUMBERS} if _session else {})
         if (folder := setting("OBSERVE")) is not None:
             _session.observe(Wanted(Path(folder)))
@@ -350,16 +346,3 @@ def _route_messages(session: Session) -> None:
 
     job = messages.Job(lambda: session.world.rank, lambda: session.reporting_rank, send_to_rank_0)
     messages.enter_job(job)
-
-
-def _watch_for_unused_rdma(session: Session, sockets: set[int]) -> None:
-    """The bytes on the job's TCP connections show what MPI has chosen, whatever its settings."""
-    if session.world.rank or not active_devices():
-        return
-    monitor = RdmaMonitor(
-        lambda: near_connections(sockets, FAR),
-        session.watch.activity.bytes_sent,
-        over_mpi=type(session.world) is World,  # Its subclasses use this library's sockets.
-    )
-    session.watch.add_listener(monitor)
-    session.closers["rdma"] = monitor.close  # The watch holds only a weak reference.

@@ -96,6 +96,7 @@ class StepTaken:
         hidden: seconds for which messages travelled while the program's thread did something else.
         fallbacks: how often a message had to be sent again, in full.
         whole: False if it had begun before it was observed, as the first one has.
+        blocked_by: why its round has not overlapped with backward, although it should; or empty.
     """
 
     number: int = 0
@@ -105,6 +106,7 @@ class StepTaken:
     hidden: float = 0.0
     fallbacks: int = 0
     whole: bool = True
+    blocked_by: str = ""
 
     def seconds(self, what: str) -> float:
         """Seconds of one kind of part."""
@@ -147,6 +149,9 @@ class Account:
                 self._event(item)
                 continue
             if item.what in (WAIT, WAITED):
+                continue
+            if item.what == "backward":
+                self._step.blocked_by = item.about
                 continue
             if item.what == "round":
                 self._round_begins(item)

@@ -22,6 +22,7 @@ def facts_of_step(step: StepTaken, at: Clock) -> dict[str, Any]:
         "hidden": round(step.hidden, 6),
         "fallbacks": step.fallbacks,
         "whole": step.whole,
+        **({"blocked_by": step.blocked_by} if step.blocked_by else {}),
     }
 
 
@@ -41,6 +42,7 @@ def step_of(facts: Mapping[str, Any]) -> StepTaken:
         finite(facts["hidden"]),
         whole(facts["fallbacks"]),
         bool(facts["whole"]),
+        text(facts.get("blocked_by", "")),
     )
 
 

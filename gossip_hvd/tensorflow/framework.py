@@ -9,7 +9,6 @@ import horovod.tensorflow as horovod
 import tensorflow as tf
 from tensorflow.python.framework.config import is_op_determinism_enabled
 
-from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.host_reduction import Devices, probe_sizes
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.variables.framework import (
@@ -139,14 +138,13 @@ class TensorFlow:
     def overlap(
         self,
         model: Model,
-        checks: Checks,
         memory: Memory,
         variables: Sequence[Any],
         how: NodeAverage,
     ) -> GraphOverlap:
         """What sends these variables during backward; they are in the layout's order."""
         assert isinstance(memory, TensorFlowMemory)
-        return GraphOverlap(BucketSource(model, checks, memory), memory)
+        return GraphOverlap(BucketSource(model, memory), memory)
 
     def read_again(self, memory: Memory) -> None:
         """Read the variables again; for an action of ``run`` that has changed them."""

@@ -14,7 +14,7 @@ from gossip_hvd.collectives.script_calls import ScriptCalls
 from gossip_hvd.errors import failing_as
 from gossip_hvd.job import session as job
 from gossip_hvd.tensorflow.joining import follow_until_all_join
-from gossip_hvd.tensorflow.traced_lines import traced_line
+from gossip_hvd.tensorflow.traced_lines import count_script_call
 from gossip_hvd.tensorflow.variables import refuse_process_set, wait_for_receivers
 
 T = TypeVar("T")
@@ -72,8 +72,8 @@ def broadcast_object(
         wait_for_receivers(world, "broadcast_object")
         return [buffer.tobytes()]
 
-    with current.service(ScriptCalls).timed():
-        (sent,) = current.collectives.exchange_objects("broadcast_object", broadcast)
+    current.service(ScriptCalls).count()
+    (sent,) = current.collectives.exchange_objects("broadcast_object", broadcast)
     received: T = cloudpickle.loads(sent)
     return obj if is_root else received
 
@@ -126,10 +126,10 @@ def allgather_object(
     """
     refuse_process_set(process_set, "allgather_object")
     current, what = job.current(), "allgather_object"
-    with current.service(ScriptCalls).timed():
-        gathered = current.collectives.exchange_objects(
-            what, lambda: current.world.allgather(cloudpickle.dumps(obj), what)
-        )
+    current.service(ScriptCalls).count()
+    gathered = current.collectives.exchange_objects(
+        what, lambda: current.world.allgather(cloudpickle.dumps(obj), what)
+    )
     return [cloudpickle.loads(data) for data in gathered]
 
 
@@ -147,12 +147,10 @@ def barrier(process_set: Any = None) -> None:
         >>> hvd.barrier()
     """
     refuse_process_set(process_set, "barrier")
-    line = traced_line()
+    count_script_call()
 
     def wait(**_: bool) -> int:
-        current = job.current()
-        with current.service(ScriptCalls).timed(line):
-            return len(current.operations.submit("barrier", None).wait())
+        return len(job.current().operations.submit("barrier", None).wait())
 
     with failing_as(HorovodInternalError):
         _now_or_in_graph(wait)

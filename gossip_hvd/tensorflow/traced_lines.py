@@ -1,20 +1,22 @@
-"""Finds the line of the script that adds an operation to a graph, where no stack shows it later."""
+"""Counts an operation that the script runs or adds to a graph; see ``ScriptCalls``."""
 
 from __future__ import annotations
 
 import sys
 
-from gossip_hvd.collectives.script_calls import script_line
+from gossip_hvd.collectives.script_calls import ScriptCalls, is_called_by_script
+from gossip_hvd.job import session
 
 
-def traced_line() -> str | None:
-    """Return the argument for ``ScriptCalls.timed``: None unless a graph is being traced."""
-    tf = sys.modules.get("tensorflow")
+def count_script_call() -> None:
+    """Count the operation that begins or is being traced, if the script has called it."""
+    tf, calls = sys.modules.get("tensorflow"), session.current().service(ScriptCalls)
     if tf is None or not tf.inside_function():
-        return None
+        calls.count()
+        return
     # Unlike Python's stack, an operation's traceback has the lines from before AutoGraph.
-    frames = [(one.filename, one.lineno, one.name) for one in tf.constant(0).op.traceback]
-    return script_line(reversed(frames))
+    frames = [(one.filename, one.name) for one in tf.constant(0).op.traceback]
+    calls.begun += is_called_by_script(reversed(frames))
 
 
-vars(traced_line)["autograph_info__"] = None  # ``do_not_convert``, without importing TensorFlow
+vars(count_script_call)["autograph_info__"] = None  # ``do_not_convert``, without TensorFlow

@@ -7,15 +7,11 @@ from collections import Counter
 
 import numpy as np
 import pytest
-from lone_check import lone_check, window_of
 
 from benchmarks.delays import delays
-from gossip_hvd.adapter.checks import late_machines
-from gossip_hvd.adapter.checks.late_machines import LateMachines
 from gossip_hvd.auto.candidates import ExchangeConfig, candidates
 from gossip_hvd.auto.forecast import forecast
 from gossip_hvd.auto.policy import TRIAL
-from gossip_hvd.auto.sampling.windows import plain_samples
 from gossip_hvd.auto.step_times.measurements import Processor, RankSamples, StepSample
 from gossip_hvd.auto.step_times.round_timer import KEPT
 from gossip_hvd.auto.step_times.step_time import StepModel
@@ -131,24 +127,7 @@ def test_waits_for_a_core_count_only_if_other_programs_must_have_caused_them(cor
     assert bool(found) == is_late
 
 
-def test_a_node_that_is_always_slower_is_named_and_changes_nothing():
+def test_a_node_that_is_always_slower_changes_nothing():
     slow = delays("slow", KEPT, NODES)
     for multiples in (slow[:FIRST_REVIEW], slow * noise(0.05, KEPT, 0), slow[:, :2]):
-        assert timeline(multiples).slow_node == 1
         assert lateness(multiples) is None
-    assert timeline(slow * delays("jitter", KEPT, NODES)).slow_node == 1
-    by_chance = (delays(p, KEPT, NODES, s) for p in ("jitter", "pauses") for s in range(10))
-    assert {timeline(multiples).slow_node for multiples in by_chance} == {None}
-
-
-def test_the_check_speaks_once_after_two_windows_and_its_messages_are_small(monkeypatch):
-    monkeypatch.setattr(late_machines, "_would_gain", lambda engine, timeline: True)
-    check, said = lone_check(LateMachines)
-    of_ranks = samples(delays("slow", KEPT, NODES) * noise(0.01, KEPT, 0))
-    reports = [{"steps": plain_samples(mine)} for mine in of_ranks]
-    assert len(json.dumps(reports[-1])) < 2500
-    for number in range(3):
-        check.on_window(window := window_of([[rank] for rank in range(NODES)], reports))
-        assert len(said) == (number > 0)
-    usual = window.timeline.usual_compute
-    assert usual[1] / usual[0] == pytest.approx(1.5, rel=0.02)

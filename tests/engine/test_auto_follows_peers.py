@@ -7,7 +7,6 @@ import pytest
 from tuned_job import BOTH, LAYOUT, RECIPE, TunedJob
 
 from benchmarks.delays import delays
-from gossip_hvd.adapter.checks import late_machines
 from gossip_hvd.auto.candidates import ExchangeConfig, can_share_peers
 from gossip_hvd.auto.policy import TRIAL
 from gossip_hvd.auto.step_times.stragglers import Timeline
@@ -135,15 +134,6 @@ def test_it_pays_no_accuracy_for_long_if_the_program_has_a_barrier_in_every_step
     job.has_barrier = True
     assert job.settle().choice == job.train(3 * TRIAL).choice == DEFAULT
     assert not job.has_one_peer
-
-
-def test_a_job_without_auto_is_told_of_it_only_if_its_machines_are_late():
-    def would_gain(job):
-        samples = [[engine.tuner.timer.rank_samples()] for engine in job.train(2 * TRIAL).engines]
-        return late_machines._would_gain(job.engines[0], Timeline.of(samples))
-
-    assert would_gain(late_job(asked=ExchangeConfig(*DEFAULT)))
-    assert not would_gain(late_job(asked=ExchangeConfig(*DEFAULT), multiples=np.ones((99, NODES))))
 
 
 @pytest.mark.release

@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from unittest import mock
 
-from gossip_hvd import messages
 from gossip_hvd.auto.sampling import windows
+from gossip_hvd.job import session
 
 
 @contextmanager
@@ -20,6 +20,8 @@ def paced(compute: float, step: float):
         now.waited = now.waited + step + outage - compute
 
     clock = SimpleNamespace(monotonic=lambda: now.time)
-    messages.forget("slow machine", "slow link", "unused speed")  # Each is said once.
-    with mock.patch.multiple(windows, time=clock, seconds_waited=lambda: now.waited):
+    with (
+        mock.patch.multiple(windows, time=clock, seconds_waited=lambda: now.waited),
+        mock.patch.object(session.current(), "status", mock.Mock()),  # As under ``run``.
+    ):
         yield pass_step

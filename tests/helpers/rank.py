@@ -137,7 +137,7 @@ def limits_of(marks: Sequence[str]) -> ExitStack:
     """A check has the settings that users get on a fast link, unless its marks say otherwise.
 
     The link is not measured, since a busy machine would make it look slow in some runs. For the
-    same reason the clock of the checks of speed stands still, unless a check uses ``paced``.
+    same reason the clock of ``StepWindows`` stands still, unless a check uses ``paced``.
     A check that names no method is about Crossover-SGD, unless it has the mark ``default_method``.
     """
 

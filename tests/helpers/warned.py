@@ -18,7 +18,7 @@ def warned(me: Rank, *words: str):
     handler.emit = lambda record: lines.append(record.getMessage())
     logger.addHandler(handler)
     if session.is_initialized():
-        messages.forget("options", "no overlap", "auto recipe")  # Other checks share this job.
+        messages.forget("options", "no overlap")  # Other checks share this job.
     try:
         yield
         reports = session.current().reports

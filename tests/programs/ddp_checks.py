@@ -434,10 +434,6 @@ def advice() -> None:
             optimizer.step()
             optimizer.zero_grad()
 
-    ours = made()
-    ddp.attach(*ours, method="crossover")
-    with warned("but its last within model.no_sync()"):
-        accumulate(*ours)
     theirs, ours = made(), made()
     with refused("whole number"):
         ddp.attach(*ours, backward_passes_per_step=0, method="crossover")

@@ -133,27 +133,6 @@ def test_the_users_settings_stay(slurm, tmp_path):
     assert [{name: rank[name] for name in mine} for rank in job.found] == [mine, mine], job.text
 
 
-BESIDE_RDMA = """
-import pathlib, sys, torch
-import gossip_hvd.torch as hvd
-from gossip_hvd.transport import rdma
-rdma.DEVICES = pathlib.Path("devices")
-hvd.init()
-hvd.broadcast(torch.ones(int(sys.argv[1])), 0)
-"""
-
-
-def test_a_job_over_tcp_beside_an_rdma_device_says_so(slurm, tmp_path):
-    port = tmp_path / "devices" / "mlx5_0" / "ports" / "1"
-    port.mkdir(parents=True)
-    (port / "state").write_text("4: ACTIVE\n")
-    (tmp_path / "job.py").write_text(BESIDE_RDMA)
-    advice = "mlx5_0 is active. With Open MPI, start the job by `mpirun --mca pml ucx`"
-    for values, warnings in (1, 0), (1 << 20, 1):
-        job = slurm.submit(tmp_path, *TWO_TASKS, SCRIPTS / "slurm.sh", "job.py", values).ends()
-        assert job.text.count(advice) == warnings, job.text
-
-
 def test_keras(slurm, tmp_path):
     command = [SCRIPTS / "slurm.sh", EXAMPLES / "keras_digits.py", "--epochs=3"]
     job = slurm.submit(tmp_path, *TWO_TASKS, *command).ends()

@@ -7,15 +7,9 @@ from collections.abc import Iterable
 from gossip_hvd import messages
 from gossip_hvd.adapter.checks.finite_weights import FiniteWeights
 from gossip_hvd.adapter.checks.hyperparameters import Hyperparameters
-from gossip_hvd.adapter.checks.late_machines import LateMachines
-from gossip_hvd.adapter.checks.link_wait import LinkWait
-from gossip_hvd.adapter.checks.overlap import Overlap
 from gossip_hvd.adapter.checks.replicas import Replicas
 from gossip_hvd.adapter.checks.saved_replica import SavedReplica
-from gossip_hvd.adapter.checks.script_barrier import ScriptBarrier
-from gossip_hvd.adapter.checks.short_steps import ShortSteps
-from gossip_hvd.adapter.checks.slow_machines import SlowMachines
-from gossip_hvd.adapter.checks.surplus_rounds import SurplusRounds
+from gossip_hvd.adapter.checks.unused_speed import UnusedSpeed
 from gossip_hvd.auto.guards.data_skew import DataSkew
 from gossip_hvd.auto.guards.drift import Drift
 from gossip_hvd.auto.guards.habits import BentGradients, WeightEdits
@@ -36,15 +30,9 @@ CHECKS: tuple[type[Check], ...] = (
     BentGradients,
     DataSkew,
     Drift,
-    ShortSteps,
     RareRows,
-    Overlap,
-    SlowMachines,
-    ScriptBarrier,
-    LinkWait,
-    LateMachines,
+    UnusedSpeed,
     SavedReplica,
-    SurplusRounds,
 )
 
 
@@ -54,12 +42,11 @@ class Checks:
     Attributes:
         on: False if the user has turned the checks off.
         each: by class.
-        may_advise: whether ``recipe="auto"`` has not been advised yet.
     """
 
     def __init__(self, sampler: StepSampler) -> None:
         self.sampler = sampler
-        self.on = self.may_advise = setting("CHECKS") == "on"
+        self.on = setting("CHECKS") == "on"
         self.each: dict[type[Check], Check] = {}
         if self.on or sampler.chooses_method:
             sampler.subscribe(SampleGatherer(sampler))
@@ -93,11 +80,6 @@ class Checks:
         """Warn once for each model: a later one may be trained wrongly for another reason."""
         if self.on:
             messages.warn(f"{topic}: {self.sampler.number}", text, where="job")
-
-    def advise(self, sentence: str) -> None:
-        """Advise ``recipe="auto"`` once, whether the link or late machines call for it first."""
-        self.may_advise = False
-        messages.inform("auto recipe", sentence, where="rank_0", once=True)
 
 
 def drifted_in_one_node(current: Session, checks: Iterable[Checks], what: str) -> bool:

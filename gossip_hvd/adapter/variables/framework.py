@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.host_reduction import Devices
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.variables.overlap import BucketSource, UpdateRule
@@ -171,7 +170,6 @@ class Framework(Protocol):
     def overlap(
         self,
         model: Model,
-        checks: Checks,
         memory: Memory,
         variables: Sequence[Any],
         how: NodeAverage,

@@ -11,7 +11,6 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.trust import Trust
 from gossip_hvd.buffer.layout import FEWEST_BUCKETS, MIN_BUCKET, Chunk, Layout, bucket_bytes
@@ -68,7 +67,6 @@ class BucketSource:
 
     Args:
         model: runs the rounds.
-        checks: warn if most steps block.
         memory: by slot, flat bytes in which a bucket's values are from ``send`` until ``end``.
 
     Attributes:
@@ -80,8 +78,8 @@ class BucketSource:
         is_following: whether this rank repeats a step of others in ``join``, without a backward.
     """
 
-    def __init__(self, model: Model, checks: Checks, memory: Mapping[str, Bytes]) -> None:
-        self._model, self._checks = model, checks
+    def __init__(self, model: Model, memory: Mapping[str, Bytes]) -> None:
+        self._model = model
         self.slot = GRADIENTS if model.traits.may_all_reduce else WEIGHTS
         self.is_optional = model.options.is_auto_method
         self.layout, self._memory = model.engine.layout, memory
@@ -149,7 +147,7 @@ class BucketSource:
         self._model.end_of_backward()
         engine = self._model.engine
         if engine.backward and not (engine.alone or self.is_following):
-            self._checks.sampler.backward_ended(blocked_by)
+            engine.record.mark("backward", about=blocked_by)
         self.is_following = False
 
     def is_averaged(self, field: int) -> bool:

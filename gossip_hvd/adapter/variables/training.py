@@ -332,7 +332,7 @@ class VariablesTraining:
         self.overlap = None
         if self.active and can_overlap(self.model):
             self.overlap = self.framework.overlap(
-                self.model, self.checks, self._memory, ordered, self.how
+                self.model, self._memory, ordered, self.how
             )
         register(self)
 

@@ -62,8 +62,8 @@ def all_reduce(value: Any, op: Literal["sum", "mean", "min", "max"] = "sum") -> 
 
     if op == "mean":
         values = values.astype(np.float64, copy=False)
-    with current.service(ScriptCalls).timed():
-        (data,) = current.collectives.exchange_objects("ddp.all_reduce", reduce)
+    current.service(ScriptCalls).count()
+    (data,) = current.collectives.exchange_objects("ddp.all_reduce", reduce)
     values = np.frombuffer(bytearray(data), values.dtype).reshape(values.shape)
     if not is_tensor:
         return values.tolist()
@@ -91,10 +91,10 @@ def broadcast(value: T, root_rank: int | None = None) -> T:
         mine = serializer.serialize({}, None)[0] if is_root else b""
         return b"".join(ranks.allgather(mine, "broadcast"))
 
-    with current.service(ScriptCalls).timed():
-        (data,) = current.collectives.exchange_objects(
-            "ddp.broadcast", lambda: [current.collectives.with_same_ranks(send)]
-        )
+    current.service(ScriptCalls).count()
+    (data,) = current.collectives.exchange_objects(
+        "ddp.broadcast", lambda: [current.collectives.with_same_ranks(send)]
+    )
     if not data:
         raise OperationError(
             f"broadcast: none of the {size()} ranks that take part has the number {root_rank}. Its "
@@ -115,8 +115,8 @@ def broadcast(value: T, root_rank: int | None = None) -> T:
 
 def barrier() -> None:
     """Wait for the ranks of all machines, for at most ``GOSSIP_HVD_SHUTDOWN_TIMEOUT`` seconds."""
-    with _job().service(ScriptCalls).timed():
-        wait_for_all("barrier")
+    _job().service(ScriptCalls).count()
+    wait_for_all("barrier")
 
 
 def is_main_process() -> bool:

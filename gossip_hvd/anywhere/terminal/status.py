@@ -2,7 +2,7 @@
 
 Nearly all of it happens on the watchdog's thread, so it goes on while the program computes,
 evaluates or waits. Every rank sends a report to the first rank of its machine, which sends the
-machine's report to the other machines. Times are those that ``checks/slow_machines.py`` measures.
+machine's report to the other machines. Times are those that ``sampling/windows.py`` measures.
 """
 
 from __future__ import annotations

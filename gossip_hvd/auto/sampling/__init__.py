@@ -3,5 +3,5 @@
 samples.py, hyperparameters.py   what a framework reads, in its ``checked_steps.py``
 sampler.py                       gives that to the subscribers that want it
 gathering.py                     collects the sampled steps of all nodes on rank 0
-windows.py                       times steps, and collects the times of all ranks on rank 0
+windows.py                       times steps for the status of ``run``
 """

@@ -13,13 +13,9 @@ class Warnings(Protocol):
 
     sampler: StepSampler
     on: bool
-    may_advise: bool
 
     def warn(self, topic: str, text: str) -> None:
         """Warn once for each model."""
-
-    def advise(self, sentence: str) -> None:
-        """Advise ``recipe="auto"`` once."""
 
 
 class Check(Subscriber):

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import IntEnum, auto
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gossip_hvd import messages
 from gossip_hvd.auto.findings import Finding
@@ -29,10 +29,6 @@ from gossip_hvd.auto.sampling.samples import (
 from gossip_hvd.auto.tuner import tuner_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.methods.host_allreduce import HostAllReduce
-
-if TYPE_CHECKING:
-    from gossip_hvd.auto.sampling.windows import Window
-
 
 PERIOD = 32
 """A sampler that rests still reports the last of every so many rounds."""
@@ -77,9 +73,6 @@ class Subscriber:
         """Send a message to its ``on_message`` on these ranks, if they count steps alike."""
         self.sampler.send(ranks, self.topic, era=self.sampler.era, **content)
 
-    def on_backward(self, blocked_by: str) -> None:
-        """A backward pass that should overlap has ended; ``blocked_by`` is why it did not."""
-
     def on_reduction(self) -> None:
         """The node has averaged its gradients."""
 
@@ -103,13 +96,6 @@ class Subscriber:
 
     def on_job_sample(self, sample: JobSample) -> None:
         """On rank 0: all nodes have sent their sample of one step."""
-
-    def window_report(self) -> Mapping[str, Any]:
-        """Return what to add to this rank's report of a window of timed steps."""
-        return {}
-
-    def on_window(self, window: Window) -> None:
-        """On rank 0: all ranks have reported a window of timed steps."""
 
     def on_message(self, sender: int, message: Mapping[str, Any]) -> None:
         """The subscriber with the same topic on this world rank has sent a message."""
@@ -297,10 +283,6 @@ class StepSampler:
                     self.unsubscribe(subscriber, error)
 
     # The events of a step, in their order; ``Subscriber`` describes them ------------------------
-
-    def backward_ended(self, blocked_by: str) -> None:
-        """Report why a backward pass did not overlap with its round; empty if it did."""
-        self.publish(methodcaller("on_backward", blocked_by))
 
     def reduced(self, rounds: int) -> None:
         """Count a reduction; ``rounds`` is the engine's own count of them."""

@@ -6,7 +6,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from statistics import median
 
 from gossip_hvd.auto.step_times.measurements import RankSamples, RoundTimes, StepSample
 from gossip_hvd.auto.step_times.processor import CpuTimes, cpu_times, this_processor
@@ -186,13 +185,3 @@ class RoundTimer:
     def rank_samples(self, count: int = KEPT) -> RankSamples:
         """Return so many of the last samples, for a ``Timeline`` of all nodes."""
         return RankSamples(this_processor(), tuple(self.samples)[-count:])
-
-    def least_wait(self) -> RoundTimes | None:
-        """Return the usual times, with the wait of the shortest exchange; None before a round."""
-        times = tuple(self.times)
-        if not times:
-            return None
-        usual = RoundTimes(*map(median, zip(*times, strict=True)))
-        # After a slow backward pass the wait is short, but the exchange is not.
-        exchange = min(one.hidden + one.waited for one in times)
-        return usual._replace(waited=max(0.0, exchange - usual.hidden))

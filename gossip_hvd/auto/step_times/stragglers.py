@@ -36,9 +36,6 @@ SHARED_PAUSE = 1.5
 SIGNIFICANT = 4.0
 """Standard errors from which a difference is not taken for chance."""
 
-SLOWER = 1.2
-"""A node is named as always slower if its usual step takes so many times as long as the others'."""
-
 QUEUED = 0.5
 """Cores are the limit if the ranks that share them wait for one for this part of a step's
 computation, or need more processor time than the cores have in it."""
@@ -110,19 +107,6 @@ class Timeline:
         error_of_median = 1.2533 * deviation / math.sqrt(len(self.compute))
         excess = usual - np.median(usual)
         return np.where(np.abs(excess) > SIGNIFICANT * error_of_median, excess, 0.0)
-
-    @property
-    def usual_compute(self) -> Seconds:
-        """The seconds of each node's usual step, without differences that may be chance."""
-        return self.slowness + float(np.median(self.compute - self.slowness))
-
-    @property
-    def slow_node(self) -> int | None:
-        """The slowest node, if it is always so much slower that the job loses by it."""
-        usual = self.usual_compute
-        others = float(np.median(np.delete(usual, usual.argmax())))
-        is_slower = usual.max() > max(SLOWER * others, others + 2 * BRIEF)
-        return int(usual.argmax()) if is_slower and not self.is_cpu_bound else None
 
     def has_barrier(self) -> bool | None:
         """Whether the program waits for all nodes in every step; None if these steps do not tell.

@@ -17,32 +17,6 @@ SLOWER = 0.95
 
 
 @dataclass(frozen=True)
-class MachineSpeed:
-    """What one node has measured in its latest steps.
-
-    Attributes:
-        host: the name of its first rank's host.
-        ranks: how many it has.
-        samples: of all its ranks in a step; None if the program has not told its batch size.
-        step_seconds: the mean wall time of a step.
-        compute_seconds: the time of a usual step on its slowest rank, without waits for others.
-        waiting: the part of the wall time in which that rank has waited for other ranks.
-    """
-
-    host: str
-    ranks: int
-    samples: int | None
-    step_seconds: float
-    compute_seconds: float
-    waiting: float
-
-    @property
-    def samples_per_second(self) -> float | None:
-        """The samples that this node computes in a second; None if its samples are not known."""
-        return None if self.samples is None else self.samples / self.step_seconds
-
-
-@dataclass(frozen=True)
 class Imbalance:
     """Machines that take equally many steps, so that each step waits for the slowest.
 

@@ -149,8 +149,8 @@ def _computed(kind: str, name: str | None, value: Any, **details: Any) -> Any:
     session.current().collectives.warn_if_local(kind)
     label = None if name is None else f"keras.{name}"
     current, array = session.current(), _array(value)
-    with current.service(ScriptCalls).timed():
-        (result,), _ = current.operations.compute(kind, label, [array], **details)
+    current.service(ScriptCalls).count()
+    (result,), _ = current.operations.compute(kind, label, [array], **details)
     return ops.convert_to_tensor(result, result.dtype.name)  # Keras 3.16 would cast to 32 bits.
 
 

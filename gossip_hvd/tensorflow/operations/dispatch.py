@@ -27,12 +27,11 @@ from gossip_hvd.collectives import counting
 from gossip_hvd.collectives.named import Handle
 from gossip_hvd.collectives.reductions import OVER_THE_WORLD, reduction
 from gossip_hvd.collectives.request import HOROVOD_REFUSAL
-from gossip_hvd.collectives.script_calls import ScriptCalls
 from gossip_hvd.errors import ConfigError, failing_as
 from gossip_hvd.job import ranks, session
 from gossip_hvd.tensorflow.operations.folding import not_constant
 from gossip_hvd.tensorflow.operations.watching import watched
-from gossip_hvd.tensorflow.traced_lines import traced_line
+from gossip_hvd.tensorflow.traced_lines import count_script_call
 from gossip_hvd.tensorflow.variable_memory import native, tensor_sharing
 
 HOROVODS_DTYPES = (tf.int32, tf.int64, tf.float16, tf.float32, tf.float64)
@@ -105,17 +104,15 @@ def world_operation(
 
 
 def blocking_call() -> BlockingCall:
-    """Return what runs an operation on arrays, and books its time on the script's present line."""
-    if line := traced_line():
-        session.current().service(ScriptCalls).begun += 1
+    """Return what runs an operation on arrays, and count it if it is the script's own."""
+    count_script_call()
+    return _call
 
-    def call(
-        kind: str, arrays: Sequence[Array], name: str | None, details: dict[str, Any]
-    ) -> list[Array]:
-        with session.current().service(ScriptCalls).timed(line):
-            return _submit(kind, [np.require(a, requirements="C") for a in arrays], name, details)
 
-    return call
+def _call(
+    kind: str, arrays: Sequence[Array], name: str | None, details: dict[str, Any]
+) -> list[Array]:
+    return _submit(kind, [np.require(a, requirements="C") for a in arrays], name, details)
 
 
 def _submit(

@@ -13,7 +13,6 @@ from gossip_hvd.collectives.script_calls import ScriptCalls
 from gossip_hvd.failures.waits import Facts, LazyFacts, waiting
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.host_calls import in_xla
-from gossip_hvd.tensorflow.traced_lines import traced_line
 
 _watched: WeakSet[Any] = WeakSet()
 """The graphs that have a watched operation."""
@@ -36,8 +35,9 @@ def watched(what: str, inputs: Sequence[Any], compute: Callable[[], list[Any]]) 
         facts = LazyFacts(
             lambda: place.added_to(_facts(what, travels=False)) if place else _facts(what)
         )
+        current.service(ScriptCalls).count()
         try:
-            with current.service(ScriptCalls).timed(), waiting(facts):
+            with waiting(facts):
                 return compute()
         finally:
             if place is not None:
@@ -51,17 +51,14 @@ def watched(what: str, inputs: Sequence[Any], compute: Callable[[], list[Any]]) 
 
 
 def _trace_watch(what: str, inputs: Sequence[Any], outputs: Sequence[Any]) -> None:
-    key, line = object(), traced_line()
+    key = object()
 
     def begin() -> np.bool_:
         session.current().watch.graph_waits.begin(key, lambda: _facts(f"{what} in a tf.function"))
         return np.True_
 
     def end() -> np.bool_:
-        current = session.current()
-        seconds = current.watch.graph_waits.end(key)
-        if line:
-            current.service(ScriptCalls).add(line, seconds)
+        session.current().watch.graph_waits.end(key)
         return np.True_
 
     for tensors, call in ((inputs, begin), (outputs, end)):

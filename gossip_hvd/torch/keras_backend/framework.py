@@ -8,7 +8,6 @@ from typing import Any
 import horovod.torch as horovod
 import torch
 
-from gossip_hvd.adapter.checks.checks import Checks
 from gossip_hvd.adapter.host_reduction import Devices
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.variables.framework import (
@@ -176,7 +175,6 @@ class Torch:
     def overlap(
         self,
         model: Model,
-        checks: Checks,
         memory: Memory,
         variables: Sequence[Any],
         how: NodeAverage,
@@ -184,7 +182,7 @@ class Torch:
         """Make the object that sends these variables, in the layout's order, during backward."""
         assert isinstance(memory, KerasMemory)
         flat = memory.transfers.host_zeros(model.engine.layout.nbytes)
-        source = BucketSource(model, checks, dict.fromkeys(model.traits.slots, flat))
+        source = BucketSource(model, dict.fromkeys(model.traits.slots, flat))
         return HookOverlap(source, self, memory, memory.transfers, variables, how)
 
     def read_again(self, memory: Memory) -> None:

@@ -75,7 +75,7 @@ def test_fp16_halves_the_bytes_of_allreduce_and_other_options_are_named_once(me:
             "device_dense": {"method": "crossover", "device_dense": "/cpu:0"},
         }.items():
             messages.forget(
-                "options", "no overlap", "auto recipe"
+                "options", "no overlap"
             )  # A job gives each piece of advice once.
             with lines() as said:
                 loop(**options).train(me.rank)

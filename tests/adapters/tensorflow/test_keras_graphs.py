@@ -12,12 +12,12 @@ import pytest
 import tensorflow as tf
 from any_keras import keras
 from keras_models import FEATURES, LAYERS, compiled, data, lines, on, sgd, small, values
+from blocked import causes_of_blocking
 from rank import Rank
 from ranks import Job, on_ranks
 
 import gossip_hvd.keras as hvd
 import gossip_hvd.tensorflow as hvd_tf
-from gossip_hvd.adapter.checks.overlap import SURPLUS
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.tensorflow.graphs import BackwardPositions, start_of_backward
 from gossip_hvd.tensorflow.host_calls import in_xla
@@ -220,11 +220,10 @@ def test_a_stateful_operation_that_holds_the_buckets_up_is_named(me: Rank) -> No
         layers = [LAYERS.Dense(200) for _ in range(5)]
         layers.insert(place, LAYERS.Lambda(lambda x: tf.debugging.check_numerics(x, ""), (200,)))
         model = compiled(sgd(), keras.Sequential([keras.Input((FEATURES,)), *layers]))
-        with lines() as said:
-            for _ in range(SURPLUS):
+        with causes_of_blocking() as causes:
+            for _ in range(3):
                 model.train_on_batch(*data(me.rank))
-        told = ["stateful operation" in line for line in said if "do not overlap" in line]
-        assert told == [True] * (expected and me.rank == 0)
+        assert ("stateful operation" in causes[-1]) == expected
 
 
 @pytest.mark.parametrize("scope", ["gradient_tape", "by_hand"])

@@ -154,12 +154,6 @@ def test_an_optimizer_whose_mean_square_starts_at_one_is_named(me: Rank) -> None
         assert fitted(FromOnes(1e-4), 6, lr_correction=True).optimizer.gossip.lr_factor == 1
 
 
-@on_ranks([Job(3, adapter="tensorflow")])
-def test_a_job_without_the_option_is_told(me: Rank) -> None:
-    with warned(me, "times smaller than with Horovod", "lr_correction=True"):
-        fitted(keras.optimizers.Adam(1e-4), 34)
-
-
 @on_ranks(GRAPH)
 def test_without_the_option_the_users_own_class_takes_no_further_steps(me: Rank) -> None:
     stepped = set()

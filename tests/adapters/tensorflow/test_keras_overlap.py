@@ -25,12 +25,12 @@ from keras_models import (
     values,
 )
 from launch import SLOWER, launch
+from blocked import causes_of_blocking
 from rank import Rank
 from ranks import Job, on_ranks
 from which_keras import KERAS_2
 
 import gossip_hvd.keras as hvd
-from gossip_hvd.adapter.checks.overlap import SURPLUS
 from gossip_hvd.tensorflow.keras.nesting import variables_of
 
 SIBLINGS = Job(3, "auto", 2)
@@ -202,30 +202,29 @@ def test_a_loop_that_clips_by_itself_is_right_and_told_once(me: Rank) -> None:
         return gradients
 
     found = []
-    with lines() as said:
+    with causes_of_blocking() as causes:
         for timing in (None, "blocking"):
             model = compiled(hvd.DistributedOptimizer(momentum(), timing=timing), deep())
             step = own_step(me, model, model.optimizer, clip)
-            for _ in range(SURPLUS + 3):
+            for _ in range(15):
                 step()
             found.append(values(model))
     np.testing.assert_allclose(*found, atol=1e-6)
-    told = [line for line in said if "do not overlap" in line]
-    assert ["global_clipnorm" in line for line in told] == [True] * (me.rank == 0)
+    assert "global_clipnorm" in causes[-1]
 
 
 @pytest.mark.release
 @on_ranks(on(BOTH, [SIBLINGS]))
 def test_fit_ends_with_its_data_and_a_rank_without_data_follows(me: Rank) -> None:
-    model, steps = compiled(hvd.DistributedOptimizer(momentum()), deep()), SURPLUS + 5
+    model, steps = compiled(hvd.DistributedOptimizer(momentum()), deep()), 17
     x, y = data(me.rank)
-    with lines() as said, warnings.catch_warnings():
+    with causes_of_blocking() as causes, warnings.catch_warnings():
         warnings.simplefilter("ignore")  # Keras says that the data have ended.
         model.fit(((x, y) for _ in range(3 if me.rank == 1 else steps)), verbose=0)
         hvd.join()
     assert model.optimizer.gossip.round == steps
     assert_nodes_agree(me, model)
-    assert not [line for line in said if "do not overlap" in line]
+    assert sum(map(bool, causes)) < 12, causes
 
 
 @on_ranks(on(BOTH, [PAIR]))
@@ -301,13 +300,12 @@ def test_a_rank_that_is_bound_to_one_core_gets_a_second_inter_op_thread(module) 
 
 @pytest.mark.extended
 @on_ranks(on(["tensorflow"], [PAIR]))
-def test_a_job_with_one_inter_op_thread_is_told_that_it_does_not_overlap(me: Rank) -> None:
+def test_a_job_with_one_inter_op_thread_does_not_overlap(me: Rank) -> None:
     model = compiled(hvd.DistributedOptimizer(momentum()), deep())
-    with lines() as said, mock.patch.dict(os.environ, {"TF_NUM_INTEROP_THREADS": "1"}):
-        for _ in range(SURPLUS + 3):
+    with causes_of_blocking() as causes, mock.patch.dict(os.environ, {"TF_NUM_INTEROP_THREADS": "1"}):
+        for _ in range(3):
             model.train_on_batch(*data(me.rank))
-    told = [line for line in said if "do not overlap" in line]
-    assert ["one inter-op thread" in line for line in told] == [True] * (me.rank == 0)
+    assert "one inter-op thread" in causes[-1]
 
 
 @on_ranks(on(["keras-torch"], [PAIR]))

@@ -58,15 +58,13 @@ def test_a_traced_step_reads_a_factor_that_changes_with_the_sites(me: Rank) -> N
 
 @pytest.mark.extended(except_rows="2x1-auto-keras-torch")
 @on_ranks(on(BOTH, [Job(2)]))
-def test_a_slow_machine_is_named_and_the_sparse_recipe_weighs_by_samples(me: Rank) -> None:
-    size, words = (8, 4)[me.rank], ("waits for machine 1", "hvd.weigh_by_samples", "needs 0.12")
+def test_the_sparse_recipe_weighs_by_samples(me: Rank) -> None:
+    size = (8, 4)[me.rank]
     hvd.weigh_by_samples(size)
-    with warned(me, *words), paced((3, 12)[me.rank], 12) as pass_step:
+    with warned(me):
         optimizer = hvd.DistributedOptimizer(keras.optimizers.Adam(), recipe="sparse")
         model = compiled(optimizer, small())
         hvd.broadcast_variables(model.weights, 0)
         for _ in range(5):
-            pass_step()
             model.train_on_batch(*data(me.rank, size))
-            me.settle()
     assert optimizer.gossip._model.engine.state.share == size / 8

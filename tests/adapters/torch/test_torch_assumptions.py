@@ -422,16 +422,3 @@ def test_a_parameter_with_a_distributed_master_copy_is_not_local() -> None:
     named, direct = dict(model.named_parameters()), list(model[1].parameters())
     assert list(local_among(named, direct)) == ["0.weight"]
     assert not local_among(named, [*direct, model[0].weight.detach().clone()])
-
-
-@on_ranks([Job(2)])
-def test_several_rounds_for_each_step_are_named_once(me: Rank) -> None:
-    model = nn.Linear(2, 1)
-    optimizer = hvd.DistributedOptimizer(sgd(model.parameters()), timing="blocking")
-    hvd.broadcast_parameters(model.state_dict(), 0)
-    with warned(me, "2 backward passes", "backward_passes_per_step=2"):
-        for _ in range(4):
-            optimizer.zero_grad()
-            for _ in range(2):
-                model(torch.ones(2)).sum().backward()
-            optimizer.step()

@@ -68,16 +68,6 @@ def test_each_way_in_sends_fewer_bits_on_a_slow_link(me: Rank) -> None:
     assert sum(line.startswith(typed) for line in told) == len(runs)
 
 
-@on_ranks([Job(2)])
-def test_a_job_without_auto_says_once_that_it_waits_for_its_link(me: Rank) -> None:
-    messages.forget("options", "no overlap", "auto recipe")  # Other checks share this job.
-    with slow_link(2.0, 1.0) as told, paced(2.0, 3.0) as pass_step:
-        trained(me, steps=24, each_step=lambda: (pass_step(), me.settle()))
-    lines = [line for line in told if "recipe='auto'" in line]
-    assert len(lines) == (me.rank == 0)
-    assert all("waits for its link for 33% of its time" in line for line in lines)
-
-
 @on_ranks([Job(4)])
 def test_each_way_in_takes_one_peer_against_late_machines_unless_segments_are_given(me: Rank):
     with late_machines("jitter") as told:
@@ -91,29 +81,10 @@ def test_each_way_in_takes_one_peer_against_late_machines_unless_segments_are_gi
 
 
 @on_ranks([Job(4)])
-def test_a_job_without_auto_says_once_what_would_pay_against_late_machines(me: Rank) -> None:
-    with late_machines("jitter") as told, paced(1.0, 1.0) as pass_step:
-        trained(me, steps=42, each_step=lambda: (pass_step(), me.settle()))
-    lines = [line for line in told if "now and then late" in line]
-    assert len(lines) == (me.rank == 0)
-    assert all("Try method='auto'" in one for one in lines)
-
-
-@on_ranks([Job(4)])
-def test_auto_names_a_machine_that_is_always_slower_and_changes_nothing(me: Rank) -> None:
-    with (
-        late_machines("slow") as told,
-        paced(1.0, 1.0) as pass_step,
-        mock.patch.object(messages, "warn") as warn,
-    ):
-        trained(me, steps=24, each_step=lambda: (pass_step(), me.settle()), recipe="auto")
+def test_auto_changes_nothing_for_a_machine_that_is_always_slower(me: Rank) -> None:
+    with late_machines("slow") as told:
+        trained(me, steps=24, recipe="auto")
     assert not [line for line in told if " uses " in line]
-    warnings = [call.args[1] for call in warn.call_args_list if call.args[0] == "slow machine"]
-    assert bool(warnings) == (me.rank == 0)
-    for text in warnings:
-        assert text.startswith("machine 1 (")
-        assert "computes 1.5 times as long" in text
-        assert "hvd.BalancedDataLoader" in text
 
 
 @on_ranks([Job(2)])

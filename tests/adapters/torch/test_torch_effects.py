@@ -40,7 +40,7 @@ def train(data: int, model: Any, optimizer: Any, steps: int = 4) -> torch.Tensor
 
 def outcome(me: Rank, **options: Any) -> tuple[torch.Tensor, int, list[str]]:
     """The weights, the bytes that this rank has sent, and the warnings."""
-    messages.forget("options", "no overlap", "auto recipe")  # Other checks share this job.
+    messages.forget("options", "no overlap")  # Other checks share this job.
     with logged() as lines:
         model, optimizer = wrapped(**options)
         weights = train(me.rank, model, optimizer)
@@ -83,11 +83,9 @@ def test_a_second_optimizer_gets_no_advice_again(me: Rank) -> None:
     options = {"method": "crossover", "compression": hvd.Compression.fp16}
     assert len(outcome(me, **options)[2]) == (me.rank == 0)
     with logged() as lines:
-        optimizers = [wrapped(**options)[1] for _ in range(2)]
-        for optimizer in optimizers:
-            optimizer.gossip._training.checks.advise("recipe='auto' would be faster")
-            optimizer.gossip.close()
-    assert lines == [("INFO", "gossip_hvd: recipe='auto' would be faster")] * (me.rank == 0)
+        for _ in range(2):
+            wrapped(**options)[1].gossip.close()
+    assert not lines
 
 
 @pytest.mark.extended

@@ -596,9 +596,8 @@ def test_checks_that_rest_still_count_every_pass_and_find_infinite_weights(me: R
                 empty.append(run.gossip._model.had_empty_round)
             run.optimizer.step()
 
-        with warned(me, "backward_passes_per_step=10"):
-            for _ in range(3):
-                step(10)
+        for _ in range(3):
+            step(10)
         assert sum(empty[20:]) >= 5, empty
         run.model.layers[0].bias.data.fill_(torch.inf)
         with warned(me, "are not finite"):
@@ -618,7 +617,8 @@ def test_a_function_of_after_mixing_also_follows_a_step_whose_round_is_only_coun
 @on_ranks([Job(2)])
 def test_a_window_counts_the_steps_in_which_the_checks_rest(me: Rank) -> None:
     step = mock.patch.object(StepTimer, "step", autospec=True, return_value=None)
-    with mock.patch.object(policy, "update", side_effect=settled), step as timer:
+    as_under_run = mock.patch.object(session.current(), "status", mock.Mock())
+    with mock.patch.object(policy, "update", side_effect=settled), as_under_run, step as timer:
         Run(me).train(64)
     counts = [call.args[1] for call in timer.call_args_list]
     assert sum(counts) == 64

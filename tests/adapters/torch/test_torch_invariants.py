@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 import torch
 from installed import needs
+from blocked import causes_of_blocking
 from rank import Rank
 from ranks import Job, on_ranks
 from torch import nn
@@ -355,12 +356,12 @@ def test_a_check_that_cannot_read_the_optimizer_ends_no_job(me: Rank) -> None:
     assert torch.equal(flat(model.parameters()), flat(twin.parameters()))
 
 
-# Overlap is not lost in silence ------------------------------------------------------------------
+# An observer is told why overlap is lost ---------------------------------------------------------
 
 
 @pytest.mark.extended
 @on_ranks([TWO_NODES])
-def test_a_job_that_blocks_in_most_steps_says_why(me: Rank) -> None:
+def test_a_job_that_blocks_records_why(me: Rank) -> None:
     def sets_the_rate(model, optimizer, step):
         optimizer.param_groups[0]["lr"] = 0.1 / (2 + step)
 
@@ -384,8 +385,11 @@ def test_a_job_that_blocks_in_most_steps_says_why(me: Rank) -> None:
     ):
         model = network(dtype=dtype)
         optimizer = wrapped(model, **options)
-        with warned(me, *words, *["do not overlap with backward"] * bool(words)):
+        with warned(me), causes_of_blocking() as causes:
             train(me, model, optimizer, 30, lambda s, f=loop, m=model, o=optimizer: f(m, o, s))
+        blocked = [cause for cause in causes if cause]
+        assert (len(blocked) > 15) == bool(words), causes
+        assert all(word in blocked[-1] for word in words), causes
 
 
 @pytest.mark.extended

@@ -368,13 +368,6 @@ def test_loss_scaling_accumulation_and_an_overflow_on_one_node(me: Rank) -> None
         assert run.factors[-1] > 1.4 if is_corrected else run.factors == [1] * 13
 
 
-@on_ranks([Job(3)])
-def test_a_job_without_the_option_is_told_once(me: Rank) -> None:
-    with warned(me, "times smaller than with Horovod", "lr_correction=True"):
-        for _ in range(2):
-            Run().train(26)
-
-
 @on_ranks([Job(2)])
 def test_an_error_in_a_check_disables_only_that_check(me: Rank) -> None:
     with warned(me), mock.patch.object(RareRows, "on_tables", side_effect=KeyError) as broken:
@@ -386,11 +379,8 @@ def test_an_error_in_a_check_disables_only_that_check(me: Rank) -> None:
 
 
 @on_ranks([Job(3)])
-def test_other_jobs_are_told_nothing(me: Rank) -> None:
+def test_an_all_reduce_needs_no_correction(me: Rank) -> None:
     with warned(me):
-        Run(lr_correction=False).train(26)
-        Run(SGD).train(26)
-        Run(batch=LARGE).train(26)
         assert Run(method="allreduce", lr_correction=True).train(6).factors == [1] * 6
 
 

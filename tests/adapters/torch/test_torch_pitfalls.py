@@ -190,17 +190,6 @@ def test_frozen_weights_are_sent_only_if_they_differ(me: Rank) -> None:
     assert count(lines, "are not sent") == (me.rank == 0)
 
 
-@on_ranks([Job(2)])
-def test_several_rounds_in_every_step_are_told_once(me: Rank) -> None:
-    for declared, passes, told in ((1, [2] * 7, 1), (2, [2] * 4, 0), (1, [4, 1, 2, 2, 1, 2], 0)):
-        model = layers()
-        optimizer = wrapped(model, backward_passes_per_step=declared)
-        with logged() as lines:
-            for number in passes:
-                train(model, optimizer, steps=1, passes=number)
-        assert count(lines, "backward_passes_per_step=2") == told * (me.rank == 0)
-
-
 @pytest.mark.slow
 @on_ranks([Job(2)])
 def test_ddp_around_a_gossiped_model_is_told_once(me: Rank) -> None:

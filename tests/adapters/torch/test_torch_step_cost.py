@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 import torch
 from installed import needs
+from blocked import causes_of_blocking
 from rank import Rank
 from ranks import Job, on_ranks
 from warned import warned
@@ -245,11 +246,12 @@ def test_a_small_late_gradient_that_holds_back_its_bucket_is_reported(rank: Rank
     model = torch.nn.Sequential(torch.nn.Linear(50, 50))
     optimizer = distributed(model, torch.optim.SGD(model.parameters(), 0.01), segments=1)
     model[0].bias.register_post_accumulate_grad_hook(lambda _: None)
-    with warned(rank, "a later hook", "do not overlap with backward"):
-        for _ in range(30):
+    with causes_of_blocking() as causes:
+        for _ in range(8):
             optimizer.zero_grad()
             model(torch.ones(2, 50)).square().mean().backward()
             optimizer.step()
+    assert "a later hook" in causes[-1]
 
 
 @pytest.mark.extended

@@ -66,7 +66,7 @@ class CheckedSteps:
         sampler, engine = self._sampler, self.seen.model.engine
         sampler.reduced(engine.reductions)
         if blocked_by is not None and engine.backward and not engine.alone:
-            sampler.backward_ended(blocked_by)
+            engine.record.mark("backward", about=blocked_by)
         start, self._start = self._start, None
         before, self._trained = self._trained, self._parameters.exchanged
         self._is_unread = before is self._trained and not (self._probe or sampler.may_read_tensors)

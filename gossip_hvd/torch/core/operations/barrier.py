@@ -14,7 +14,7 @@ from gossip_hvd.torch.core.operations.process_sets import (
     global_process_set,
     has_own_operations,
     number_of,
-    timed_if_world,
+    count_if_world,
 )
 
 
@@ -37,5 +37,6 @@ def barrier(process_set: ProcessSet = global_process_set) -> None:
         ).synchronize()
         return
     operations = session.current().operations
-    with failing_as(HorovodInternalError), timed_if_world(process_set):
+    count_if_world(process_set)
+    with failing_as(HorovodInternalError):
         operations.submit("barrier", None, members=number_of(process_set)).wait()

@@ -35,7 +35,7 @@ from gossip_hvd.torch.core.operations.own_operations import Call, OwnOperation
 from gossip_hvd.torch.core.operations.process_sets import (
     has_own_operations,
     is_world,
-    timed_if_world,
+    count_if_world,
 )
 from gossip_hvd.torch.core.operations.tensors import staged_for_horovod
 
@@ -108,8 +108,8 @@ class HorovodOperation(Pending):
             os.sched_yield()
             if horovod.poll(handle):
                 return
-        with timed_if_world(self._call.process_set):
-            wait_until_done(handle, self._facts, spin=LONG_SPIN)
+        count_if_world(self._call.process_set)
+        wait_until_done(handle, self._facts, spin=LONG_SPIN)
 
     def _without_result(self) -> Any:
         """Return the result of the repeated operation, or raise Horovod's error, once."""

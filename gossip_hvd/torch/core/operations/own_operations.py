@@ -20,7 +20,7 @@ from gossip_hvd.errors import failing_as
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.backend import Pending
-from gossip_hvd.torch.core.operations.process_sets import number_of, timed_if_world
+from gossip_hvd.torch.core.operations.process_sets import number_of, count_if_world
 from gossip_hvd.torch.core.operations.refused import RefusedError
 from gossip_hvd.torch.core.operations.tensors import (
     array_of,
@@ -125,8 +125,9 @@ class OwnOperation(Pending):
         if call is None:
             return None
         error = RefusedError if call.kind == "alltoall" else HorovodInternalError
-        timed = nullcontext() if self.handle.done else timed_if_world(call.process_set)
-        with failing_as(error), timed:
+        if not self.handle.done:
+            count_if_world(call.process_set)
+        with failing_as(error):
             arrays = self.handle.wait()
         if self._targets:
             return call.deliver(self._targets)

@@ -97,10 +97,10 @@ def is_world(process_set: Any) -> bool:
     return process_set is None or process_set in (global_process_set, horovod.global_process_set)
 
 
-def timed_if_world(process_set: Any) -> AbstractContextManager[None]:
-    """Return ``ScriptCalls.timed`` for a wait for all ranks; other sets are no barrier."""
-    is_timed = is_world(process_set) and session.is_initialized()
-    return session.current().service(ScriptCalls).timed() if is_timed else nullcontext()
+def count_if_world(process_set: Any) -> None:
+    """Count a wait for all ranks among the script's calls; other sets do not count."""
+    if is_world(process_set) and session.is_initialized():
+        session.current().service(ScriptCalls).count()
 
 
 def horovod_set(current: Session, process_set: Any) -> Any:

@@ -52,7 +52,7 @@ class EditedGradients:
             return False
         if current.world.size > 1:
             messages.warn(
-                f"surplus rounds: {model.number}",  # That check would say it again.
+                f"every pass averages: {model.number}",
                 "the script clips or changes gradients before optimizer.step(), and a step with "
                 "fewer passes than backward_passes_per_step would do so before their average. So "
                 f"every backward pass averages, as under DDP, which sends more bytes. {REMEDY}",
