@@ -16,6 +16,7 @@ from gossip_hvd.tools.commands.arguments import PROCESSES, whole
 from gossip_hvd.tools.info.check import Finding, check, summary
 from gossip_hvd.tools.info.report import as_text as report_text
 from gossip_hvd.tools.info.report import mpi_settings, report
+from gossip_hvd.transport.mpi import wheel
 
 NAME = "info"
 HELP = "versions, how they were built, nodes, GPUs, settings; a self-test"
@@ -34,6 +35,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(given: argparse.Namespace) -> int:
     """Print versions and settings, and the self-test's findings; 1 if one of them is a failure."""
     refuse_unknown()
+    wheel.let_mpi4py_find_library()
+    wheel.add_launchers_to_path()
     tuning = mpi_settings()
     if launched():
         with bare_job() as (world, cluster):

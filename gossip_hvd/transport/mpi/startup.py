@@ -13,7 +13,7 @@ from typing import Any
 from gossip_hvd import messages
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.children import in_child
-from gossip_hvd.transport.mpi import tuning
+from gossip_hvd.transport.mpi import tuning, wheel
 from gossip_hvd.transport.mpi.implementations import SONAMES
 
 
@@ -33,6 +33,7 @@ def start() -> Any:
     if ours:
         # mpi4py would end MPI in forked children too, where that waits for ever.
         mpi4py.rc.finalize = False
+        wheel.let_mpi4py_find_library()
     with tuning.applied():
         from mpi4py import MPI
 
