@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from gossip_hvd.auto.candidates import HostLibrary
+from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.errors import ConfigError, StallError
 from gossip_hvd.failures.waits import Facts
@@ -91,6 +92,14 @@ def probe_sizes(model_bytes: int) -> list[int]:
     return sorted({min(length, model_bytes // 4 + 1) for length in (1, 1 << 18, 1 << 23)})
 
 
+def ring_bytes(layout: Layout, nodes: int, ranks: int, *, fp16: bool, widening: float = 1.0) -> int:
+    """Return what each of a node's ranks sends to other nodes in an all-reduce by a ring."""
+    nbytes = round(widening * layout.nbytes)
+    if fp16:
+        nbytes = sum(min(one.nbytes, 2 * one.size) for one in layout.fields)
+    return 2 * (nodes - 1) * nbytes // (nodes * ranks)
+
+
 class HostReduction:
     """One model's use of the host library.
 
@@ -140,11 +149,11 @@ class HostReduction:
         """Count the reduction under way as a ring of the nodes, since no library reports bytes."""
         if self.current is None or self._library is None:
             return
-        nbytes = round(self._library.widening * engine.layout.nbytes)
-        nodes = len(engine.cluster.nodes)
-        if self.current.fp16 or compresses:
-            nbytes = sum(min(one.nbytes, 2 * one.size) for one in engine.layout.fields)
-        self.bytes_sent += 2 * (nodes - 1) * nbytes // (nodes * len(engine.node_ranks))
+        nodes, ranks = len(engine.cluster.nodes), len(engine.node_ranks)
+        fp16, widening = self.current.fp16 or compresses, self._library.widening
+        sent = ring_bytes(engine.layout, nodes, ranks, fp16=fp16, widening=widening)
+        self.bytes_sent += sent
+        engine.record.mark("host", about=sent)
 
     def follow(self, method: Method) -> None:
         """End a reduction; the next one has this method. All ranks must call."""

@@ -18,7 +18,7 @@ from gossip_hvd.adapter.checks.one_model import MergedWeights, forget_merges
 from gossip_hvd.adapter.effects import Arguments
 from gossip_hvd.adapter.engine_factory import EngineFactory
 from gossip_hvd.adapter.first_meeting import FirstMeeting, is_broadcast_announced
-from gossip_hvd.adapter.host_reduction import HostReduction
+from gossip_hvd.adapter.host_reduction import HostReduction, ring_bytes
 from gossip_hvd.adapter.operation_runner import OperationRunner
 from gossip_hvd.adapter.options import DEFAULT, EngineOptions
 from gossip_hvd.adapter.skipped_steps import SkippedSteps
@@ -40,6 +40,7 @@ from gossip_hvd.job.context import Session
 from gossip_hvd.job.session import shut_down_first_at_exit
 from gossip_hvd.methods import AllReduce, Method
 from gossip_hvd.methods.recipes import BASELINE
+from gossip_hvd.observe.account import HOST, NODE, ROUNDS
 from gossip_hvd.transport.recorder import Recorder
 
 _counter = itertools.count()
@@ -298,7 +299,8 @@ class Model:
 
     def reduced(self) -> None:
         """The node has averaged its gradients: one more round is pending."""
-        self._record.mark("reduced")
+        if self._record.heard is not None:
+            self._observe_reduction()
         self._weight.require_same_batch()
         forget_merges()  # The replicas may differ again, and no broadcast can be undone.
         self._broadcasts.replaced_by = None
@@ -327,6 +329,18 @@ class Model:
         if (device := engine.device) is not None:
             device.reduced()
         host.follow(self.method)
+
+    def _observe_reduction(self) -> None:
+        """Tell an observer what the reduction that has just ended was, and Horovod's bytes."""
+        current = self.session
+        nodes, ranks = len(current.cluster.nodes), len(current.node_ranks)
+        kind = NODE if ranks > 1 else ROUNDS
+        if nodes > 1 and (self.delegated or self.host.current is not None):
+            kind = HOST
+        self._record.mark("reduced", about=kind)
+        if self.delegated:
+            sent = ring_bytes(self.engine.layout, nodes, ranks, fp16=self._compression == "fp16")
+            self._record.mark("host", about=sent)
 
     def note_gradients(self, *, are_finite: bool) -> None:
         """A range check of the host library's reduction has found this on all ranks."""
@@ -367,6 +381,12 @@ class Model:
         with self.first_meeting.mixing(self.engine, of_step=True):
             self.run(self.engine.after_step())
         self.first_meeting.stepped()
+        self._observe_step(is_skipped=False)
+
+    def _observe_step(self, *, is_skipped: bool) -> None:
+        if (observation := self.session.observation) is not None:
+            self._record.mark("stepped", number=self.engine.number, about=is_skipped)
+            observation.ran(self.engine)
 
     @contextmanager
     def out_of_data(self) -> Iterator[None]:
@@ -419,6 +439,7 @@ class Model:
             self._keep_weights()
             self.skipped += 1
             self.run(self.engine.after_step())
+        self._observe_step(is_skipped=True)
         if self.skipped == WITHOUT_STEP and self.engine.defers:
             messages.warn(
                 "reductions without a step",

@@ -33,7 +33,7 @@ def observe(
     Args:
         folder: where ranks write; files of an earlier run are replaced. None for no files.
         every: steps between two calls of ``callback``, and between two samples from which the
-            consensus distance is estimated.
+            consensus distance is estimated; the files get more samples of the first steps.
         callback: is given a dictionary of numbers and the number of steps so far, such as
             ``wandb.log`` or ``mlflow.log_metrics``; ranks may differ, and most programs pass it on
             rank 0 only.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from gossip_hvd.auto import messages
-from gossip_hvd.auto.candidates import EXACT, ExchangeConfig
+from gossip_hvd.auto.candidates import EXACT, HOST_FP16, ExchangeConfig
 from gossip_hvd.auto.evidence import EvidenceRecord
 from gossip_hvd.auto.messages import MeasuredChoice
 from gossip_hvd.auto.policy import PolicyState, Review
@@ -68,6 +68,7 @@ class Announcer:
         since //= rounds_in_step
         before, estimates = self.choice, Estimates(review.job, state.timings)
         seconds = {one: rounds_in_step * estimates.step(one) for one in state.timings}
+        in_fp16 = [one for one in seconds if one.method == HOST_FP16 and one != kept]
         choice = self.choice = MeasuredChoice(
             exchange=self._in_words(kept, self._method, review),
             gossips=not rounds.method.needs.replicated,
@@ -78,6 +79,7 @@ class Announcer:
             baseline_step=seconds.get(baseline),
             trial_seconds=state.lost,
             name=kept.name,
+            fp16_step=next((seconds[one] for one in in_fp16), None),
         )
         has_gossiped = before is not None and before.gossips
         is_gossip_relevant = state.wants_gossip or has_gossiped

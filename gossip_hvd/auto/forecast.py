@@ -1,7 +1,6 @@
 """Says what ``"auto"`` options would choose for a job that does not run with them.
 
-``plan``, ``bench``, ``report`` and the notices of a job with fixed options all ask this. It runs
-the job's own policy, with predicted or known steps in place of trials.
+It runs the job's own policy, with predicted or known steps in place of trials.
 """
 
 from __future__ import annotations
@@ -24,9 +23,6 @@ METHOD_AUTO = ExchangeConfig(AUTO, AUTO, AUTO, AUTO)
 """What a program asks for by ``method="auto"`` alone."""
 
 USUAL_MOMENTUM = 0.9
-
-WORTH_SAYING = 1.1
-"""From this speedup on, a job is told to try ``method="auto"``."""
 
 
 class Forecast(NamedTuple):
@@ -87,18 +83,3 @@ def forecast_of_method(
     configs = candidates(METHOD_AUTO, Crossover(), model.nodes, HostLibrary("Horovod"))
     configs = tuple(one for one in configs if one in known or one.is_host or not only_known)
     return forecast(tuple(one for one in configs if one.method or may_gossip), model, known)
-
-
-def gain_of_auto(config: ExchangeConfig, steps: RecentSteps, job: StepModel) -> Forecast | None:
-    """Return what ``method="auto"`` would do for a job with these steps; None if it gains little.
-
-    Args:
-        config: the job's fixed options. If it all-reduces, its script may need equal gradients.
-        steps: as they were measured.
-        job: see ``Estimates``.
-    """
-    now = Estimates(job, {config: steps})
-    found = forecast_of_method(now.model, {config: steps}, may_gossip=not config.method)
-    # The policy reckons with the worst task; here both sides count the steps of the mean one.
-    cost = now.model.steps_needed(found.config) * found.step
-    return found if now.cost(config) >= WORTH_SAYING * cost else None

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 from gossip_hvd.auto.candidates import HOST_FP16, ExchangeConfig
 from gossip_hvd.auto.choices import FEW
-from gossip_hvd.auto.forecast import Forecast
 from gossip_hvd.auto.ratio_policy import LinkProbe
 from gossip_hvd.auto.rule import BRIEF, LONG_WAIT
 from gossip_hvd.auto.step_times.measurements import RecentSteps
@@ -48,6 +47,8 @@ class MeasuredChoice:
         baseline_step: the seconds of a step with that; None if times have changed since.
         trial_seconds: what the trials that have failed have cost so far, as an estimate.
         name: the value of ``GOSSIP_HVD_CHOICE`` that makes the same choice without trials.
+        fp16_step: the seconds of a step with the host library's all-reduce in fp16; None if the
+            job has not timed that, or has chosen it.
     """
 
     exchange: str
@@ -59,6 +60,7 @@ class MeasuredChoice:
     baseline_step: float | None
     trial_seconds: float
     name: str
+    fp16_step: float | None = None
 
 
 def describe(config: ExchangeConfig, host: str = "Horovod", own: str = "gossip") -> str:
@@ -149,14 +151,3 @@ def changed_ratio(before: str, after: str, probe: LinkProbe, number: int) -> str
         f"the job has chosen {after} from step {number} on: a step computes for "
         f"{probe.compute:.3g} s, and at {before} its bytes took {max(0.0, probe.transfer):.3g} s."
     )
-
-
-def auto_would_take(found: Forecast, before: float, *, all_reduces: bool) -> str:
-    """Say what to try for an observed run whose steps take so many seconds."""
-    step = f"a step should take {in_words(found.step)} or somewhat more, not {in_words(before)}"
-    if all_reduces:
-        return (
-            f"Try {found.config}: {step}. {METHOD_AUTO} makes such a choice by itself, but may "
-            "also gossip, so it does not suit a script that needs the same gradient on all nodes."
-        )
-    return f"Try {METHOD_AUTO}. It should use {describe(found.config)}, with which {step}."

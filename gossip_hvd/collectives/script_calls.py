@@ -14,7 +14,6 @@ import traceback
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 
-
 OPERATION = re.compile(
     r"(grouped_)?(all_?reduce|allgather|alltoall|broadcast|reducescatter)(_|_object)?"
     r"|barrier|synchronize"

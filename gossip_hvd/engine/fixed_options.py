@@ -36,6 +36,11 @@ class FixedOptions:
         return False
 
     @property
+    def choice(self) -> Any:
+        """The result of the last trials, for an observer; None before they have ended."""
+        return None
+
+    @property
     def chosen(self) -> Any:
         """The present choice; None before the first."""
         return None

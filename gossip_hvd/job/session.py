@@ -37,9 +37,7 @@ from gossip_hvd.settings import (
     setting,
 )
 from gossip_hvd.topology.sites import Sites, read
-from gossip_hvd.transport import FAR
 from gossip_hvd.transport.mpi.implementations import launcher_rank
-from gossip_hvd.transport.world import World
 
 NUMBERS: dict[str, Callable[[Session], int]] = {
     **{name: attrgetter(f"world.{name}") for name in ("rank", "local_rank", "cross_rank")},

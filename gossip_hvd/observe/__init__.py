@@ -2,8 +2,8 @@
 
 Every model has a ``Recorder`` (``transport/recorder.py``), which is told of every event of its
 transfers. If somebody observes, the recorder also keeps them in a list, ``heard``; if not, that
-costs one comparison an event. ``account`` reads the list and says what each step and each round
-took; ``waits`` adds the waits that leave no event. ``observation`` tells this to a file
-(``lines``), to TensorBoard and to the user's callback. ``analysis/report`` reads these files.
-``gossip_hvd/profiling.py`` shows the same parts of a step to ``torch.profiler`` and Nsight.
+costs one comparison an event. ``account`` reads the lists and says what each step and each round
+took; ``steps`` counts the steps, and ``waits`` adds the waits that leave no event. ``observation``
+tells this to a file (``lines``), to TensorBoard and to the user's callback. ``tools/report`` reads
+these files. ``profiling.py`` shows the same parts of a step to ``torch.profiler`` and Nsight.
 """

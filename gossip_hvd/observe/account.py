@@ -1,4 +1,4 @@
-"""What each step and each round of one model took, from the events of its transfers.
+"""What each step of a job and each round of its models took, from the events of their transfers.
 
 One rule divides the time. A moment that ends when a message of a peer is complete was a wait for
 this peer: an *exposed* wait while the program's thread runs rounds, a *hidden* one while it
@@ -13,20 +13,21 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field
-from operator import itemgetter
 
 from gossip_hvd.failures.events import Event
 from gossip_hvd.methods.plan import Round
+from gossip_hvd.observe.steps import JobSteps
 from gossip_hvd.transport.recorder import DELIVERED, DETACHED, Mark, Recorder
 
 MESSAGES = frozenset({"request", "sent", "received"})
 """Events by which a message of a peer, or to it, is complete."""
 
-COMPUTE, NODE, ROUNDS = "compute", "node", "rounds"
-"""What the program's thread does: it computes, waits for its node's gradients, or runs rounds."""
+COMPUTE, NODE, HOST, ROUNDS = "compute", "node", "host", "rounds"
+"""What the program's thread does: it computes, waits for its node's gradients, waits for the host
+library's all-reduce over all nodes, or runs rounds."""
 
 BEGINS = {"reduce": NODE, "reduced": COMPUTE, "enter": ROUNDS, "leave": COMPUTE}
-"""What it does after each mark."""
+"""What it does after each mark; ``reduced`` says what the time since ``reduce`` really was."""
 
 WAIT, WAITED = "wait", "waited"
 """The marks at which a wait for a peer begins, and ends unless an event has ended it."""
@@ -71,6 +72,7 @@ class RoundTaken:
         begin, end: seconds.
         late: how many further rounds had been posted when it was merged.
         sent, received: by stage and rank.
+        model: its key.
     """
 
     flight: int
@@ -81,22 +83,24 @@ class RoundTaken:
     late: int = 0
     sent: list[Passage] = field(default_factory=list)
     received: list[Passage] = field(default_factory=list)
+    model: str = ""
 
 
 @dataclass(slots=True)
 class StepTaken:
-    """One training step: all from the end of the last one to the end of its rounds.
+    """One step of the job: all from the end of the last one to the end of its rounds.
 
     Attributes:
-        number: of steps so far; that of rounds posted, if there are any.
-        parts: what the program's thread did (``COMPUTE``, ``NODE`` or ``ROUNDS``), from when to
-            when.
+        number: of steps so far; see ``JobSteps``.
+        parts: what the program's thread did, such as ``COMPUTE``, from when to when.
         waits: seconds of exposed waits, by world rank.
         work: seconds of work within rounds.
         hidden: seconds for which messages travelled while the program's thread did something else.
         fallbacks: how often a message had to be sent again, in full.
         whole: False if it had begun before it was observed, as the first one has.
         blocked_by: why its round has not overlapped with backward, although it should; or empty.
+        reductions: the most averages of gradients that one optimizer has had for its step.
+        host_bytes: sent between nodes by the host library, as a ring of the nodes would.
     """
 
     number: int = 0
@@ -107,38 +111,53 @@ class StepTaken:
     fallbacks: int = 0
     whole: bool = True
     blocked_by: str = ""
+    reductions: int = 1
+    host_bytes: int = 0
 
     def seconds(self, what: str) -> float:
         """Seconds of one kind of part."""
         return sum(end - begin for name, begin, end in self.parts if name == what)
 
+    @property
+    def duration(self) -> float:
+        """Seconds of all parts."""
+        return sum(end - begin for _, begin, end in self.parts)
+
+    @property
+    def exposed(self) -> float:
+        """Seconds of waits for other nodes, in rounds or in the host library."""
+        return sum(self.waits.values()) + self.seconds(HOST)
+
 
 class Account:
-    """Reads what one model's recorder has heard.
+    """Reads what the recorders of a rank's models have heard, as one sequence.
 
     Args:
-        record: of the model; from now on it keeps every event until ``read``.
-
-    Attributes:
-        key: of the model.
+        records: see ``add``.
     """
 
-    def __init__(self, record: Recorder) -> None:
-        self.key, self._record = record.key, record
-        record.heard = []
+    def __init__(self, *records: Recorder) -> None:
+        self._records: list[Recorder] = []
         self._at = self._part = self._moved = 0.0
-        self._doing, self._reduced = COMPUTE, False
-        self._step = StepTaken(whole=False)
-        self._under_way: dict[int, _Flight] = {}
-        self._over: list[int] = []
+        self._doing, self._running = COMPUTE, ""  # the latter is the model of ``ROUNDS``
+        self._step, self._steps = StepTaken(whole=False), JobSteps()
+        self._under_way: dict[tuple[str, int], _Flight] = {}
+        self._over: list[tuple[str, int]] = []
         self._awaited: int | None = None
+        for record in records:
+            self.add(record)
+
+    def add(self, record: Recorder) -> None:
+        """Let the recorder of a model keep every event until ``read``."""
+        record.heard = []
+        self._records.append(record)
 
     def read(self) -> tuple[list[StepTaken], list[RoundTaken]]:
         """The steps and rounds that have ended since the last call."""
         steps: list[StepTaken] = []
         rounds: list[RoundTaken] = []
-        for item in self._new():
-            if isinstance(item, Event) and self._note_late_send(item):
+        for key, item in self._new():
+            if isinstance(item, Event) and self._note_aside(key, item):
                 continue
             if not self._at:
                 self._at = self._part = self._moved = item.time
@@ -146,49 +165,70 @@ class Account:
             if self._doing == ROUNDS:
                 self._book(gap, item)
             if isinstance(item, Event):
-                self._event(item)
-                continue
-            if item.what in (WAIT, WAITED):
-                continue
-            if item.what == "backward":
-                self._step.blocked_by = item.about
-                continue
-            if item.what == "round":
-                self._round_begins(item)
-                continue
-            self._turn_to(BEGINS[item.what])
-            self._reduced |= item.what == "reduced"
-            if item.what == "leave":
-                self._moved = item.time
-                rounds += self._ended(item.number)
-                if self._reduced:  # A step has one reduction, whether or not it has a round.
-                    self._reduced = False
-                    self._step.number = max(self._step.number + 1, item.number)
-                    steps.append(self._step)
-                    self._step = StepTaken(self._step.number)
+                self._event(key, item)
+            elif item.what == "stepped":
+                steps += self._stepped(key, item)
+            else:
+                self._mark(key, item)
+                if item.what == "leave":
+                    self._moved = item.time
+                    rounds += self._ended(key, item.number)
         return steps, rounds
 
     def close(self) -> None:
-        """Let the recorder keep nothing for an observer any more."""
-        self._record.heard = None
+        """Let the recorders keep nothing for an observer any more."""
+        for record in self._records:
+            record.heard = None
 
-    def _new(self) -> list[Event | Mark]:
-        """What has been heard, in the order of time; other threads may add to the list."""
-        heard = self._record.heard or []
-        items = heard[: len(heard)]
-        del heard[: len(items)]
-        return sorted(items, key=itemgetter(0))
+    def _new(self) -> list[tuple[str, Event | Mark]]:
+        """What each model has heard, in the order of time; other threads may add to the lists."""
+        found: list[tuple[str, Event | Mark]] = []
+        for record in self._records:
+            heard = record.heard or []
+            items = heard[: len(heard)]
+            del heard[: len(items)]
+            found += ((record.key, item) for item in items)
+        return sorted(found, key=lambda pair: pair[1].time)
 
-    def _note_late_send(self, event: Event) -> bool:
-        """Add an event to its round if it belongs to sends that no step waits for any more."""
-        flight = self._under_way.get(event.flight)
+    def _mark(self, key: str, mark: Mark) -> None:
+        step = self._step
+        if mark.what == "round":
+            self._round_begins(key, mark)
+        elif mark.what == "backward":
+            step.blocked_by = step.blocked_by or mark.about
+        elif mark.what == "host":
+            step.host_bytes += mark.about
+        elif mark.what == "reduced":
+            step.reductions = max(step.reductions, self._steps.reduced(key))
+            if self._doing == NODE:
+                self._doing = mark.about
+                step.work += self._at - self._part if mark.about == ROUNDS else 0.0
+        if mark.what in BEGINS:
+            self._running = key
+            self._turn_to(BEGINS[mark.what])
+
+    def _stepped(self, key: str, mark: Mark) -> list[StepTaken]:
+        """Return the job's step if this step of a model ends it."""
+        if not self._steps.stepped(key, mark.number, is_skipped=bool(mark.about)):
+            return []
+        self._end_part()
+        step, self._step = self._step, StepTaken()
+        step.number = self._steps.number
+        return [step]
+
+    def _note_aside(self, key: str, event: Event) -> bool:
+        """Add an event to its round if no step waits for it, and return whether that is so.
+
+        Such are the sends to a late receiver, and all that happens in another model's rounds.
+        """
+        flight = self._under_way.get((key, event.flight))
         if flight is None:
             return False
+        is_of_another = self._doing == ROUNDS and key != self._running
         if event.what in (DETACHED, DELIVERED):
             flight.sending = event.what == DETACHED
-        elif flight.sending and flight.applied:
-            self._step.fallbacks += event.what == FALLBACK
-            flight.note(event)
+        elif is_of_another or (flight.sending and flight.applied):
+            self._note(key, event)
         else:
             return False
         return True
@@ -202,46 +242,53 @@ class Account:
             self._step.waits[peer] += seconds
         self._awaited = end.about if isinstance(end, Mark) and end.what == WAIT else None
 
-    def _event(self, event: Event) -> None:
-        complete, flight = event.what in MESSAGES, self._under_way.get(event.flight)
+    def _event(self, key: str, event: Event) -> None:
+        complete, flight = event.what in MESSAGES, self._under_way.get((key, event.flight))
         early = flight is not None and flight.early
         if complete and self._doing != ROUNDS:
             since = flight.ready_since(event) if flight and early else self._moved
             self._step.hidden += max(0.0, event.time - max(since, self._moved))
         if not early or event.what in ("sent", "received"):
             self._moved = max(event.time, self._moved)
+        self._note(key, event)
+
+    def _note(self, key: str, event: Event) -> None:
         self._step.fallbacks += event.what == FALLBACK
-        if flight is not None:
+        if (flight := self._under_way.get((key, event.flight))) is not None:
             flight.note(event)
             # An all-reduce during backward is passed on inside the node after it is done.
             if event.what == "done":
-                self._over.append(event.flight)
+                self._over.append((key, event.flight))
 
-    def _round_begins(self, mark: Mark) -> None:
-        known = self._under_way.get(mark.flight)
+    def _round_begins(self, key: str, mark: Mark) -> None:
+        known = self._under_way.get((key, mark.flight))
         if known is not None and known.taken.number == mark.number:  # An all-reduce is repeated.
             return
         plan: Round = mark.about
         rule = plan.stages[0].rule if plan.stages else "none"
-        taken = RoundTaken(mark.flight, mark.number, rule, mark.time)
-        self._under_way[mark.flight] = _Flight(taken, early=self._doing != ROUNDS)
+        taken = RoundTaken(mark.flight, mark.number, rule, mark.time, model=key)
+        self._under_way[key, mark.flight] = _Flight(taken, early=self._doing != ROUNDS)
 
     def _turn_to(self, doing: str) -> None:
         """What the program's thread does from now on."""
-        if doing == self._doing:
-            return
+        if doing != self._doing:
+            self._end_part()
+            self._doing = doing
+
+    def _end_part(self) -> None:
         if self._at > self._part:
             self._step.parts.append((self._doing, self._part, self._at))
-        self._doing, self._part = doing, self._at
+        self._part = self._at
 
-    def _ended(self, posted: int) -> list[RoundTaken]:
-        """The rounds that ended since the program's thread began to run rounds."""
+    def _ended(self, key: str, posted: int) -> list[RoundTaken]:
+        """The rounds of a model that ended since the program's thread began to run them."""
         over = {n: self._under_way[n] for n in self._over if n in self._under_way}
-        for flight in over.values():
+        own = {n: flight for n, flight in over.items() if n[0] == key}
+        for flight in own.values():
             if not flight.applied:
                 flight.applied, flight.taken.late = True, max(0, posted - 1 - flight.taken.number)
-        self._over = [n for n, flight in over.items() if flight.sending]
-        return [self._under_way.pop(n).taken for n, flight in over.items() if not flight.sending]
+        self._over = [n for n, flight in over.items() if flight.sending or n not in own]
+        return [self._under_way.pop(n).taken for n, flight in own.items() if not flight.sending]
 
 
 class _Flight:

@@ -6,7 +6,7 @@ usually rank 0, computes
     Ξ² ≈ Σₛ (Nₛ/mₛ) (1/n) Σᵢ ‖yᵢₛ − ȳₛ‖²
 
 where yᵢₛ are the mₛ weights drawn from the Nₛ weights of segment s on node i. The places are drawn
-anew each time, as a function of round and segment, so the estimate of Ξ² has no bias. The exact
+anew each time, as a function of step and segment, so the estimate of Ξ² has no bias. The exact
 value is ``optimizer.gossip.consensus_distance()``, which all ranks must call.
 """
 
@@ -32,15 +32,15 @@ PIECES = 256
 """Pieces of ``ALIGN`` bytes that one sample has, over all segments, or one for each segment."""
 
 TAGS = 64
-"""Tags of one model; so many samples may be under way, less one."""
+"""Tags of one model; so many samples may be under way, less one. Those of one tag stay in order."""
 
 
 @dataclass(frozen=True)
 class Estimate:
-    """Ξ after one round.
+    """Ξ after one step.
 
     Attributes:
-        number: of the round.
+        number: of the step.
         distance: Ξ over the whole model.
         segments: Ξ over each segment, by its name.
     """
@@ -52,10 +52,10 @@ class Estimate:
 
 @dataclass(slots=True)
 class _Sample:
-    """The weights of all nodes after one round, on their way to rank 0.
+    """The weights of all nodes after one step, on their way to rank 0.
 
     Attributes:
-        number: of the round.
+        number: of the step.
         parts: for each segment, how many of its weights were drawn, and one in how many.
         values: shape (nodes, weights) on the first rank; elsewhere (1, weights).
         handles: of messages that are not complete.
@@ -85,17 +85,17 @@ class WeightSamples:
         self._first = ctx.cluster.nodes[0][0]
         self._under_way: deque[_Sample] = deque()
 
-    def take(self, count: int, number: int) -> None:
-        """Sample this node's weights.
+    @property
+    def is_under_way(self) -> bool:
+        """Whether some sample is not complete."""
+        return bool(self._under_way)
 
-        Args:
-            count: of the sample; equal on all ranks.
-            number: of the round that it belongs to; equal on all ranks.
-        """
+    def take(self, number: int) -> None:
+        """Sample this node's weights after this step, as all nodes do."""
         ctx, nodes = self._ctx, self._ctx.cluster.nodes
         if ctx.index:
             return
-        tag = self._tag + count % TAGS
+        tag = self._tag + number % TAGS
         own, parts = drawn(ctx.layout, ctx.values.memory, number)
         collects = ctx.rank == self._first
         values = np.empty((len(nodes) if collects else 1, own.size), np.float32)
@@ -112,8 +112,19 @@ class WeightSamples:
         if len(self._under_way) == TAGS:  # Some node has never taken the oldest.
             _lost.append(self._under_way.popleft())
 
-    def poll(self) -> list[Estimate]:
-        """The estimates that are complete since the last call; the oldest first."""
+    def poll(self, patience: float = 0.0) -> list[Estimate]:
+        """The new estimates, the oldest first; waits at most so many seconds for other nodes."""
+        found, until = self._complete(), time.monotonic() + patience
+        while self._under_way and time.monotonic() < until:
+            time.sleep(PAUSE)
+            found += self._complete()
+        return found
+
+    def abandon(self) -> None:
+        """Wait no more for the samples that are under way."""
+        _lost.extend(self._under_way)
+
+    def _complete(self) -> list[Estimate]:
         found = []
         while self._under_way:
             sample = self._under_way[0]
@@ -124,15 +135,6 @@ class WeightSamples:
             self._under_way.popleft()
             if self._ctx.rank == self._first:
                 found.append(self._estimate(sample))
-        return found
-
-    def finish(self, patience: float) -> list[Estimate]:
-        """The last estimates; waits at most so many seconds for other nodes."""
-        found, until = self.poll(), time.monotonic() + patience
-        while self._under_way and time.monotonic() < until:
-            time.sleep(PAUSE)
-            found += self.poll()
-        _lost.extend(self._under_way)
         return found
 
     def _estimate(self, sample: _Sample) -> Estimate:
@@ -147,7 +149,7 @@ class WeightSamples:
 
 
 def drawn(layout: Layout, memory: Memory, number: int) -> tuple[Array, list[tuple[int, float]]]:
-    """Weights from every segment, drawn by the number of the round; all of a small segment.
+    """Weights from every segment, drawn by the number of the step; all of a small segment.
 
     Returns:
         The weights, shape (weights,), float32; for each segment, how many of them are its own, and

@@ -23,6 +23,8 @@ def facts_of_step(step: StepTaken, at: Clock) -> dict[str, Any]:
         "fallbacks": step.fallbacks,
         "whole": step.whole,
         **({"blocked_by": step.blocked_by} if step.blocked_by else {}),
+        "reductions": step.reductions,
+        "host_bytes": step.host_bytes,
     }
 
 
@@ -42,7 +44,9 @@ def step_of(facts: Mapping[str, Any]) -> StepTaken:
         finite(facts["hidden"]),
         whole(facts["fallbacks"]),
         bool(facts["whole"]),
-        text(facts.get("blocked_by", "")),
+        text(facts.get("blocked_by", "")),  # Files of 0.12.0 and before lack these three.
+        whole(facts.get("reductions", 1)),
+        whole(facts.get("host_bytes", 0)),
     )
 
 

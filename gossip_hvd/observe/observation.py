@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections.abc import Callable
@@ -13,11 +14,12 @@ from gossip_hvd.advice import name_of
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.failures.activity import Activity
+from gossip_hvd.observe.account import Account
 from gossip_hvd.observe.clocks import common_clock
 from gossip_hvd.observe.command import command_line
 from gossip_hvd.observe.entries import facts_of_round, facts_of_step
 from gossip_hvd.observe.lines import Lines, path_of
-from gossip_hvd.observe.model import News, ObservedModel, period_of
+from gossip_hvd.observe.model import ObservedModel, period_of
 from gossip_hvd.observe.side_jobs import SideJob
 from gossip_hvd.observe.tensorboard import Scalars
 from gossip_hvd.observe.threads import processor_seconds
@@ -32,8 +34,14 @@ Callback = Callable[[dict[str, float], int], object]
 
 DISTANCE, NODES = PREFIX + "consensus_distance", PREFIX + "nodes"
 
+JOB = "job"
+"""Stands for the model in the lines of steps; 0.12.0 and before wrote the steps of each."""
+
 PATIENCE = 2.0
-"""Seconds that ``close`` waits for the last sample of the weights."""
+"""Seconds for which a callback and ``close`` wait for the last sample of the weights."""
+
+EARLY_SAMPLES = 4
+"""Files get so many samples in each doubling of the steps, until that is rarer than ``every``."""
 
 
 @dataclass(frozen=True)
@@ -60,6 +68,12 @@ class Wanted:
             raise ConfigError(f"observe(every={self.every!r}): expected a number of whole steps.")
         if self.tensorboard and self.folder is None:
             raise ConfigError("observe(tensorboard=True) needs a folder: observe('runs/a', …).")
+
+    def samples_after(self, step: int) -> bool:
+        """Return whether the weights are sampled after this step."""
+        interval = 1 << max(0, (step // EARLY_SAMPLES).bit_length() - 1)
+        is_early = self.folder is not None and interval < self.every
+        return step % self.every == 0 or (is_early and step % interval == 0)
 
 
 class Observation:
@@ -90,7 +104,8 @@ class Observation:
         self._calling = SideJob(f"the callback of {name_of('hvd.observe')}")
         self._models: dict[str, ObservedModel] = {}
         self._latest: dict[str, float] = {}
-        self._number = self._steps = 0
+        self._distances: dict[str, float] = {}  # by model
+        self._number = 0
 
     # What users call -------------------------------------------------------------------------
 
@@ -118,23 +133,27 @@ class Observation:
     def values(self) -> dict[str, float]:
         """Get the numbers since the last ``reset``, as the callback gets them.
 
-        Times are means for a step, and bytes are sums. With several optimizers, ``steps`` counts
-        those of each, and a step's times include the waits of all. After ``gossip/``, names are:
+        Times are means for a step, and bytes are sums. With several optimizers, the steps are those
+        of the one that steps most often, and their times include the waits of all. After
+        ``gossip/``, names are:
 
         - ``steps``, ``rounds``, ``nodes``: how many optimizer steps, exchanges and nodes.
         - ``step_seconds``: the time of a step, which is the sum of the next four.
         - ``compute_seconds``: in your program and your optimizer.
-        - ``node_average_seconds``: waiting for the node's mean gradients (PyTorch only).
+        - ``node_average_seconds``: waiting for the node's mean gradients (PyTorch only); 0 on
+          a node of one rank.
         - ``mixing_seconds``: planning rounds, copying values and mixing them.
-        - ``exposed_wait_seconds``: waiting for other nodes: for their messages, for a commit, or
-          for the agreement after a loss.
+        - ``exposed_wait_seconds``: waiting for other nodes: for their messages, for Horovod's or
+          DDP's all-reduce, for a commit, or for the agreement after a loss.
         - ``hidden_wait_seconds``: while messages travelled and the program computed; it does not
           lengthen the step.
-        - ``megabytes_sent``, ``megabytes_received``: the traffic to and from other nodes.
+        - ``megabytes_sent``, ``megabytes_received``: the traffic to and from other nodes. That of
+          Horovod's or DDP's all-reduce is computed, as for a ring of the nodes.
         - ``staleness``: the mean number of rounds between sending an exchange and applying it.
         - ``period``: the steps between exact averages, for methods that have them.
         - ``consensus_distance``: how far apart the replicas are, estimated on rank 0 from a sample
-          of the weights; with ``segments=True`` also for each segment.
+          of the weights; with ``segments=True`` also for each segment. A callback gets that of
+          its own step, or none if a node is more than two seconds behind.
         - ``wire_fallbacks``: the quantized messages that were sent again at full precision.
         - ``thread_seconds``: the processor time of this library's threads since the job began;
           ``reset`` does not clear it.
@@ -169,8 +188,12 @@ class Observation:
         if not self.is_open:
             return
         self.is_open = False
+        self._read_account()
+        self._account.close()
+        self._read_estimates(PATIENCE)
         for key, model in self._models.items():
-            self._report(key, model.close(PATIENCE))
+            model.close()
+            model.note_choice()
             if "savings" in model.facts:
                 self._write("model", key=key, **model.facts)
         self._models.clear()
@@ -193,13 +216,14 @@ class Observation:
         """
         self.close()
         self._nodes, self._siblings = cluster.nodes, set(cluster.nodes[cluster.node_of(rank)])
-        self._clock, self.is_open = common_clock(self._world), True
+        self._rank, self._clock, self.is_open = rank, common_clock(self._world), True
         if self._wanted.folder is not None:
             folder = self._wanted.folder / part
             self._lines = Lines(path_of(folder, rank), self._head(rank, cluster))
             if self._wanted.tensorboard:
                 self._scalars = self._board.run(Scalars, folder / "tensorboard", rank)
         self._latest = {} if self._wire else {NODES: len(self._nodes)}
+        self._account, self._distances = Account(), {}
         self.reset()
         for record in list(self._activity.recorders):
             self.hear(cast(Recorder, record))
@@ -212,10 +236,11 @@ class Observation:
     def hear(self, record: Recorder) -> None:
         """Observe one more model."""
         if self.is_open:
-            self._models[record.key] = ObservedModel(record, self._wire, self._wanted.every)
+            self._account.add(record)
+            self._models[record.key] = ObservedModel(record.key, self._wire)
 
     def ran(self, engine: Engine) -> None:
-        """The program's thread has run rounds of a model."""
+        """The program's thread has run rounds of a model, or has ended its step."""
         key = engine.record.key
         if (model := self._models.get(key)) is None:
             return
@@ -224,37 +249,40 @@ class Observation:
             self._latest[NODES] = len(self._nodes)
             self._write("nodes", number=engine.number, nodes=self._nodes)
         known = dict(model.facts)
-        news = model.news(engine)
+        model.follow(engine)
         if model.facts != known:
             self._write("model", key=key, **model.facts)
-        if news.steps:
-            self._number = news.steps[-1].number
-        self._report(key, news)
-        before, self._steps = self._steps, self._steps + len(news.steps)
-        if self._steps // self._wanted.every > before // self._wanted.every:
+        has_stepped = self._read_account()
+        if has_stepped and self._wanted.samples_after(self._number):
+            for one in self._models.values():
+                one.sample(self._number)
+        self._read_estimates()
+        if has_stepped and self._number % self._wanted.every == 0:
             if (period := period_of(engine)) is not None:
                 self.log(period=period)
             self._tell()
 
-    def _report(self, key: str, news: News) -> None:
-        """Add news to the numbers and to the file."""
-        model = self._models[key]
-        steps = [model.others.counted_in(step) for step in news.steps]
-        for other in self._models.values():
-            if other is not model:
-                other.others.add(news.steps)
-        self._totals.add(steps, news.rounds)
-        for estimate in news.estimates:
-            self._latest[DISTANCE] = estimate.distance
-            if self._wanted.segments:
-                named = {f"{DISTANCE}/{name}": own for name, own in estimate.segments.items()}
-                self._latest.update(named)
-            self._write("consensus", model=key, **asdict(estimate))
+    def _read_account(self) -> bool:
+        """Add what has ended to the numbers and to the file; return whether a step has."""
+        steps, rounds = self._account.read()
+        self._totals.add(steps, rounds)
         if self._lines is not None:
             for step in steps:
-                self._lines.write("step", model=key, **facts_of_step(step, self._clock.at))
-            for taken in news.rounds:
-                self._lines.write("round", model=key, **facts_of_round(taken, self._clock.at))
+                self._lines.write("step", model=JOB, **facts_of_step(step, self._clock.at))
+            for one in rounds:
+                self._lines.write("round", model=one.model, **facts_of_round(one, self._clock.at))
+        self._number = steps[-1].number if steps else self._number
+        return bool(steps)
+
+    def _read_estimates(self, patience: float = 0.0) -> None:
+        """Add the consensus distances that are complete to the numbers and to the file."""
+        for key, model in self._models.items():
+            for estimate in model.estimates(patience):
+                self._distances[key] = estimate.distance
+                self._latest[DISTANCE] = math.hypot(*self._distances.values())
+                if self._wanted.segments:
+                    self._latest |= {f"{DISTANCE}/{n}": d for n, d in estimate.segments.items()}
+                self._write("consensus", model=key, **asdict(estimate))
 
     def _tell(self) -> None:
         """Tell the callback and TensorBoard."""
@@ -262,11 +290,19 @@ class Observation:
         self._write("threads", seconds=threads)
         if self._scalars is None and self._wanted.callback is None:
             return
+        self._read_estimates(PATIENCE if self._is_first else 0.0)
         values = self.values() | {PREFIX + "thread_seconds": sum(threads.values())}
+        if any(model.is_sampling for model in self._models.values()):
+            values = {name: one for name, one in values.items() if not name.startswith(DISTANCE)}
         if self._scalars is not None:
             self._board.run(self._scalars.write, values, self._number)
         if self._wanted.callback is not None:
             self._calling.run(self._wanted.callback, values, self._number)
+
+    @property
+    def _is_first(self) -> bool:
+        """Whether the samples of all nodes come to this rank."""
+        return self._rank == self._nodes[0][0]
 
     def _write(self, what: str, **facts: Any) -> None:
         """Write a line, with the time."""

@@ -23,6 +23,7 @@ class Totals:
         seconds: of all steps, by kind.
         late: sum over rounds of how late each was merged.
         fallbacks: how often a message had to be sent again, in full.
+        host_bytes: that the host library has sent to other nodes, and received.
         sent: bytes to other nodes, by world rank.
         received: bytes from other nodes, by world rank.
         logged: by name, the sum and the number of the values that the program has logged.
@@ -30,7 +31,7 @@ class Totals:
 
     def __init__(self, siblings: Iterable[int]) -> None:
         self._siblings = frozenset(siblings)
-        self.steps = self.timed = self.rounds = self.late = self.fallbacks = 0
+        self.steps = self.timed = self.rounds = self.late = self.fallbacks = self.host_bytes = 0
         self.seconds: dict[str, float] = defaultdict(float)
         self.sent: Counter[int] = Counter()
         self.received: Counter[int] = Counter()
@@ -40,14 +41,16 @@ class Totals:
         """Add what has ended."""
         for step in steps:
             self.steps += 1
+            self.rounds += step.reductions if step.host_bytes else 0
             self.fallbacks += step.fallbacks
+            self.host_bytes += step.host_bytes
             if not step.whole:
                 continue
             self.timed += 1
-            self.seconds["step"] += sum(end - begin for _, begin, end in step.parts)
+            self.seconds["step"] += step.duration
             self.seconds["compute"] += step.seconds(COMPUTE)
             self.seconds["node_average"] += step.seconds(NODE)
-            self.seconds["exposed_wait"] += sum(step.waits.values())
+            self.seconds["exposed_wait"] += step.exposed
             self.seconds["hidden_wait"] += step.hidden
             self.seconds["mixing"] += step.work
         for taken in rounds:
@@ -72,8 +75,8 @@ class Totals:
             "steps": self.steps,
             "rounds": self.rounds,
             "staleness": self.late / rounds,
-            "megabytes_sent": self.sent.total() / 1e6,
-            "megabytes_received": self.received.total() / 1e6,
+            "megabytes_sent": (self.sent.total() + self.host_bytes) / 1e6,
+            "megabytes_received": (self.received.total() + self.host_bytes) / 1e6,
             "wire_fallbacks": self.fallbacks,
         }
         found |= {f"megabytes_sent/rank{p}": n / 1e6 for p, n in sorted(self.sent.items())}

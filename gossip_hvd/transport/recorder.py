@@ -26,11 +26,13 @@ class Mark(NamedTuple):
         what: ``round``: a flight begins; ``enter``, ``leave``: the program's thread runs rounds
             until then; ``reduce``, ``reduced``: it waits for the node's gradients until then;
             ``wait``, ``waited``: it waits for a peer until then, or until the next event;
-            ``backward``: a backward pass that should overlap with its round has ended.
+            ``backward``: a backward pass that should overlap with its round has ended;
+            ``host``: the host library has sent bytes; ``stepped``: a step has ended.
         flight: sequence number of the flight, or -1.
         number: rounds posted so far, or -1.
-        about: the plan of the round, the rank that is waited for, why backward has not
-            overlapped (empty if it has), or None.
+        about: the plan of the round; the rank that is waited for; what the time before ``reduced``
+            was spent on; why backward has not overlapped, or ""; the host library's bytes; or
+            whether the step was skipped.
     """
 
     time: float

@@ -13,12 +13,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip_hvd.costs import Speeds
 from gossip_hvd.observe.account import Passage, RoundTaken, StepTaken
 from gossip_hvd.observe.command import command_line
 from gossip_hvd.observe.consensus import Estimate
 from gossip_hvd.tools.commands.report import file_names
-from gossip_hvd.tools.costs.observed import predicted
 from gossip_hvd.tools.report.chart import GridChart, short
 from gossip_hvd.tools.report.drawing import svg
 from gossip_hvd.tools.report.page import page
@@ -193,12 +191,39 @@ def test_a_constant_has_an_axis_from_zero(tmp_path: Path) -> None:
     assert "−" not in text
 
 
-@pytest.mark.extended
-def test_a_prediction_is_shown_beside_what_was_measured(tmp_path: Path) -> None:
+def test_the_bytes_are_compared_with_a_measured_link(tmp_path: Path) -> None:
     report = Report(made(tmp_path))
-    report.predicted = predicted(report, Speeds(bandwidth=1e3))
-    assert report.predicted["step_seconds"] > report.measured["step_seconds"]
-    assert f">{short(report.predicted['step_seconds'])}</td>" in page([report])
+    report.bandwidth = 1e7
+    expected = "At the measured 80 Mbit/s, a node's bytes of a step need 100 ms."
+    assert (expected, False) in report.sentences()
+
+
+def test_an_all_reduce_has_no_charts_of_gossip(tmp_path: Path) -> None:
+    run = made(tmp_path)
+    run.ranks[0].estimates = [(1.0, Estimate(50, 0.0, {"a": 0.0, "b": 0.0}))]
+    for its in run.ranks.values():
+        its.logged = []
+        for taken in its.rounds["m"]:
+            taken.rule = "mean"
+    names = [name for name, _ in charts([Report(run)])]
+    rates = "MB/s while a transfer is under way"
+    assert names == ["Seconds of each step", "Seconds of one step", rates]
+    assert "timing" not in Report(run).facts
+
+
+def test_the_distances_of_several_models_add_up_as_squares(tmp_path: Path) -> None:
+    run = made(tmp_path)
+    run.ranks[0].estimates.append((1.0, Estimate(50, 1.2, {"c": 1.2})))
+    assert Report(run).curves["consensus distance"].values == pytest.approx([1.3])
+
+
+def test_ranks_that_are_late_in_turn_are_named_as_the_cause(tmp_path: Path) -> None:
+    run = made(tmp_path)
+    for rank, its in run.ranks.items():
+        for step in its.main[rank::NODES]:
+            begin = step.parts[0][1]
+            step.parts, step.waits = [("compute", begin, begin + 1)], {}
+    assert "Ranks are late in turn" in next(Report(run).sentences())[0]
 
 
 @given(st.lists(st.floats(1e-7, 1e3), min_size=4, max_size=4))
@@ -212,18 +237,15 @@ def test_printed_parts_add_up(seconds: list[float]) -> None:
 @pytest.mark.parametrize(
     ("how", "model", "words"),
     [
-        ({}, {"timing": "atc"}, "messages: 90% of a step of 1000 ms. Try method='auto'. It"),
-        ({}, {}, "in 4 bits with a delay, with which a step should take 250 ms or somewhat"),
-        ({}, {"timing": "backward", "wire_dtype": "int8"}, "gossip in 4 bits"),
-        ({}, {"timing": "backward", "wire_dtype": "int4"}, "Use larger batches"),
-        ({}, {"method": "AllReduce()", "timing": "backward"}, "Try recipe='accurate'"),
-        ({}, {"method": "RoundedAllReduce(bits=7)"}, "Try recipe='accurate', levels=5"),
-        ({}, {"method": "LocalSGD(base='none', period=16)"}, "recipe='sparse'"),
-        ({}, {"method": "Mine()", "timing": "atc"}, "gossip in 4 bits"),
-        ({}, {"wire_dtype": "int4"}, "recipe='sparse'"),
-        ({}, {"method": "rotated_allreduce", "timing": "atc"}, "Use larger batches"),
+        ({}, {"timing": "atc"}, "other nodes: 90% of a step of 1000 ms. Try method='auto'"),
+        ({}, {"timing": "backward", "wire_dtype": "int4"}, "Try method='auto'"),
+        ({}, {"wire_dtype": "int4"}, "Use larger batches"),
+        ({}, {"method": "AllReduce()", "timing": "backward"}, "tries fewer bits by itself"),
+        ({}, {"method": "Sparse()"}, "a larger compression_ratio"),
+        ({}, {"method": "Mine()", "timing": "atc"}, "Try method='auto'"),
+        ({}, {"exchange": "the 4-bit all-reduce"}, "The job has chosen among"),
         ({"compute": {2: 0.9}}, {}, "Others wait for rank 2"),
-        ({"compute": {2: 0.2}}, {}, "gossip in 4 bits"),  # slow, but a tenth of the wait
+        ({"compute": {2: 0.2}}, {}, "Try method='auto'"),  # slow, but a tenth of the wait
         ({"rate": {(0, 1): 4e6}}, {}, "slow links"),
         ({"compute": dict.fromkeys(range(NODES), 0.7)}, {}, "computing: 70%"),
     ],
@@ -234,19 +256,21 @@ def test_the_largest_cost_comes_first_with_a_suggestion(tmp_path: Path, how, mod
 
 
 @pytest.mark.parametrize(
-    ("model", "hidden", "words"),
+    ("model", "step", "words"),
     [
-        ({"timing": "atc"}, 0.0, "timing='backward' hides"),
-        ({"timing": "atc", "method": "AllReduce()"}, 0.0, "timing='backward' hides"),
-        ({"timing": "backward"}, 0.0, "No message travelled during backward"),
-        ({"timing": "backward"}, 0.05, None),
-        ({"timing": "atc", "method": "SGP()"}, 0.0, None),
-        ({"timing": "awc"}, 0.0, None),
+        ({"timing": "atc"}, {}, "timing='backward' hides"),
+        ({"timing": "atc", "method": "AllReduce()"}, {}, "timing='backward' hides"),
+        ({"timing": "backward"}, {"blocked_by": "of this"}, "with backward, since of this."),
+        ({"timing": "backward"}, {"reductions": 2}, "averages gradients 2 times for one step"),
+        ({"timing": "backward"}, {}, None),
+        ({"timing": "atc", "method": "SGP()"}, {}, None),
+        ({"timing": "awc"}, {}, None),
     ],
 )
-def test_a_missed_overlap_with_backward_is_named(tmp_path: Path, model, hidden, words) -> None:
+def test_habits_that_lengthen_the_waits_are_named(tmp_path: Path, model, step, words) -> None:
     run = replace(made(tmp_path), models={"m": MODEL | model})
-    run.ranks[0].main[5].hidden = hidden
+    for its in run.ranks.values():
+        its.steps["m"] = [replace(one, **step) for one in its.main]
     found = [text for text, _ in list(Report(run).sentences())[1:] if "backward" in text]
     assert [words in text for text in found] == ([True] if words else [])
 
@@ -309,10 +333,3 @@ def test_an_uplink_needs_the_files_of_its_own_site_only(tmp_path: Path) -> None:
     run = in_two_sites(tmp_path)
     del run.ranks[3]
     assert [(one.site, round(one.sent)) for one in Report(run).uplinks] == [(0, 1_500_000)]
-
-
-def test_a_run_with_sites_is_not_predicted_from_a_flat_cluster(tmp_path: Path) -> None:
-    report = Report(in_two_sites(tmp_path))
-    assert predicted(report, Speeds(1e7, site=Speeds(1e9)))["megabytes_sent"] > 0
-    with pytest.raises(ValueError, match="the run has sites"):
-        predicted(report, Speeds(1e7))

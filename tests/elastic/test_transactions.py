@@ -273,6 +273,7 @@ class ObservedJob(TolerantJob):
         engine.record.mark("enter")
         yield from with_waits_marked(operation, engine.record)
         engine.record.mark("leave", number=engine.number)
+        engine.record.mark("stepped", number=engine.number)
 
 
 @pytest.mark.parametrize("lost", [False, True])

@@ -9,7 +9,6 @@ from tuned_job import BOTH, LAYOUT, RECIPE, TunedJob
 from benchmarks.delays import delays
 from gossip_hvd.auto.candidates import ExchangeConfig, can_share_peers
 from gossip_hvd.auto.policy import TRIAL
-from gossip_hvd.auto.step_times.stragglers import Timeline
 from gossip_hvd.buffer.layout import Layout
 from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.methods import METHODS, method_of

@@ -26,6 +26,7 @@ from gossip_hvd.observe.entries import facts_of_round, facts_of_step
 from gossip_hvd.observe.lines import Lines, RunError, path_of, read_lines
 from gossip_hvd.observe.model import ObservedModel
 from gossip_hvd.observe.observation import Wanted
+from gossip_hvd.observe.steps import JobSteps
 from gossip_hvd.simulate import Simulation
 from gossip_hvd.tools.report.pairs import messages, pairs
 from gossip_hvd.tools.report.report import Report
@@ -45,12 +46,14 @@ class Story:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._now = 0.0
         monkeypatch.setattr("time.monotonic", lambda: self._now)
-        self.record = Recorder()
+        self.record, self.reduction = Recorder(), "node"
         self.account = Account(self.record)
 
     def mark(self, seconds: float, what: str, number: int = -1) -> None:
         self._now = seconds
-        self.record.mark(what, 1, number, MIX)
+        self.record.mark(what, 1, number, {"round": MIX, "reduced": self.reduction}.get(what))
+        if what == "leave":
+            self.record.mark("stepped", number=number)
 
     def event(
         self, seconds: float, what: str, peer: int = -1, stage: int = 0, chunk: int = 0
@@ -79,6 +82,63 @@ def test_a_moment_before_a_message_is_a_wait_for_its_peer(monkeypatch: pytest.Mo
     assert step.work == pytest.approx(0.5)
     assert (step.hidden, step.fallbacks) == (0, 1)
     assert (taken.number, taken.late, taken.rule) == (0, 0, "mix")
+
+
+@pytest.mark.parametrize(
+    ("reduction", "node", "exposed", "work"),
+    [("node", 0.5, 0, 0), ("host", 0, 0.5, 0), ("rounds", 0, 0, 0.5)],
+)
+def test_a_reduction_is_booked_as_what_it_was(monkeypatch, reduction, node, exposed, work) -> None:
+    story = Story(monkeypatch)
+    story.reduction = reduction
+    story.mark(1.0, "reduce")
+    story.mark(1.5, "reduced")
+    story.mark(1.5, "leave", 1)
+    (step,), _ = story.account.read()
+    assert (step.seconds("node"), step.exposed, step.work) == (node, exposed, work)
+
+
+@pytest.mark.parametrize(
+    ("events", "steps"),
+    [
+        ("aA" * 5, 5),
+        ("aaaA" * 5, 5),  # Each pass averages.
+        ("aAa-aA", 3),  # A loss scaler skips a step.
+        ("aAaa-A", 3),  # Only the next reduction shows that.
+        ("abAB" * 5, 5),
+        ("aAabB" * 5, 5),  # A GAN, in which b's backward pass also reaches a,
+        ("aAabB-" * 5, 5),  # whose round then runs as that of a skipped step.
+        ("aAaAaAbB" * 5, 15),
+        ("aA" * 5 + "bB" * 5, 9),  # The first step of b is not known to be more than a's companion.
+    ],
+)
+def test_the_job_counts_the_steps_of_the_optimizer_that_steps_most(events: str, steps: int) -> None:
+    """A small letter is a reduction, a capital one that model's step, and - a skipped step of a."""
+    counter, rounds, ended = JobSteps(), Counter(), 0
+    for event in events:
+        key = "a" if event == "-" else event.lower()
+        if event.islower():
+            rounds[key] += 1
+            counter.reduced(key)
+        else:
+            ended += counter.stepped(key, rounds[key], is_skipped=event == "-")
+    assert ended == counter.number == steps
+
+
+def test_a_resumed_job_numbers_its_steps_on_from_the_checkpoint() -> None:
+    counter = JobSteps()
+    counter.reduced("a")
+    assert counter.stepped("a", 1001, is_skipped=False)
+    assert counter.number == 1001
+
+
+def test_files_get_many_samples_of_a_short_run_and_few_more_of_a_long_one(tmp_path: Path) -> None:
+    def sampled(wanted: Wanted, steps: int) -> list[int]:
+        return [step for step in range(1, steps + 1) if wanted.samples_after(step)]
+
+    assert sampled(Wanted(), 100) == [50, 100]
+    assert len(sampled(Wanted(tmp_path), 100)) >= 20
+    assert len(sampled(Wanted(tmp_path), 10_000)) <= 200 + 30
 
 
 def test_messages_behind_the_computation_are_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -232,11 +292,12 @@ def observed(
             simulation.step() if step < steps else simulation.drain()
         for record, engine in zip(records, simulation.engines, strict=True):
             record.mark("leave", number=engine.number)
+            record.mark("stepped", number=engine.number)
     for rank, account in enumerate(accounts):
         head = {"rank": rank, "host": "here", "nodes": cluster.nodes, "run": 1}
         lines = Lines(path_of(folder, rank), {**head, "started": 0.0, "clock_error": 0.0})
-        model = ObservedModel(Recorder(), simulation.board.wire(rank), 10**6)
-        model.news(simulation.engines[rank])
+        model = ObservedModel("", simulation.board.wire(rank))
+        model.follow(simulation.engines[rank])
         lines.write("model", key="m", **model.facts)
         taken, rounds = account.read()
         for one in taken:
@@ -290,7 +351,7 @@ def test_rounds_during_backward_are_observed_whole(tmp_path: Path, method: str) 
         assert all(len(its.main) == len(its.rounds["m"]) == 3 for its in run.ranks.values())
         assert (sum(step.hidden for step in run.ranks[0].main) > 0) == (timing == "backward")
         require_no_overlap([event for event in trace(run) if event["ph"] == "X"])
-        assert Report(run).facts["timing"] == timing
+        assert Report(run).timing == timing
         found: Counter[tuple[int, int, int]] = Counter()
         for one in messages(run):
             found[one.number, one.sender, one.receiver] += one.nbytes
@@ -381,7 +442,7 @@ def test_the_consensus_distance_is_estimated_from_a_sample(
     board = Switchboard(4)
     samples = [WeightSamples(board.wire(e.ctx.rank), e.ctx, 1) for e in simulation.engines]
     for one in samples:
-        one.take(1, 50)
+        one.take(50)
     found = [estimate for _ in range(100) for one in samples for estimate in one.poll()]
     (estimate,) = found
     assert estimate.number == 50

@@ -331,9 +331,7 @@ class VariablesTraining:
         self.model.build(layout, self._memory, without_copies)
         self.overlap = None
         if self.active and can_overlap(self.model):
-            self.overlap = self.framework.overlap(
-                self.model, self._memory, ordered, self.how
-            )
+            self.overlap = self.framework.overlap(self.model, self._memory, ordered, self.how)
         register(self)
 
     def _require_harmless_repeat(self, other: VariablesTraining) -> None:
@@ -533,6 +531,7 @@ class VariablesTraining:
             return self._has_all_reduced
         if not math.isnan(waited):
             model.tuner.timer.waited_for_host(max(0.0, waited))
+            model.engine.record.mark("reduce", at=time.monotonic() - max(0.0, waited))
         if self.overlap:
             self.overlap.source.is_following = False
         self._all_reduce()

@@ -11,8 +11,6 @@ from pathlib import Path
 
 from gossip_hvd.tools.commands.arguments import home_path, whole
 from gossip_hvd.tools.costs.measured import Measured
-from gossip_hvd.tools.costs.observed import predicted
-from gossip_hvd.tools.costs.speeds import Speeds
 from gossip_hvd.tools.report.drawing import write_png
 from gossip_hvd.tools.report.page import page
 from gossip_hvd.tools.report.report import Report, charts
@@ -40,7 +38,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--measured",
         type=home_path,
         metavar="FILE",
-        help="of `bench --json FILE`: show beside each run what was to be expected there",
+        help="of `bench --json FILE`: compare each run's bytes with the bandwidth there",
     )
     parser.add_argument(
         "--trace",
@@ -60,7 +58,9 @@ def run(given: argparse.Namespace) -> int:
     ]
     reports = [Report(run) for run in runs]
     if given.measured is not None:
-        predict(reports, Measured.read(given.measured).speeds)
+        bandwidth = Measured.read(given.measured).speeds.bandwidth
+        for report in reports:
+            report.bandwidth = bandwidth
     folder.mkdir(parents=True, exist_ok=True)
     text, path = page(reports), folder / "report.html"
     path.write_text(text, encoding="utf-8")
@@ -81,16 +81,6 @@ def run_names(folders: Sequence[Path]) -> list[str]:
         if len(set(names)) == len(names):
             break
     return names
-
-
-def predict(reports: Sequence[Report], speeds: Speeds) -> None:
-    """Add to each report what its run should have cost on this cluster."""
-    for report in reports:
-        report.bandwidth = speeds.bandwidth if speeds.site else None
-        try:
-            report.predicted = predicted(report, speeds)
-        except ValueError as error:
-            print(f"{report.run.name}: no prediction: {error}")
 
 
 def pictures(reports: Sequence[Report], folder: Path) -> None:

@@ -123,7 +123,8 @@ def _(chart: BarChart, axes: Any) -> None:
     axes.set(xticks=[], ylim=(len(rows) - 0.5, -0.5))
     axes.spines["bottom"].set_visible(False)
     axes.figure.set_figheight(ROW * (len(rows) + 1))
-    _legend(axes, axes.containers, chart.parts)
+    shown = [part for part, bars in enumerate(axes.containers) if np.any(bars.datavalues)]
+    _legend(axes, [axes.containers[i] for i in shown], [chart.parts[i] for i in shown])
 
 
 @_draw.register

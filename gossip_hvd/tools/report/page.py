@@ -7,8 +7,8 @@ from html import escape
 from importlib.resources import files
 
 from gossip_hvd.tools.report.chart import Chart, short
+from gossip_hvd.tools.report.curves import DISTANCE
 from gossip_hvd.tools.report.drawing import svg
-from gossip_hvd.tools.report.measures import MEASURES
 from gossip_hvd.tools.report.report import Report, learning
 from gossip_hvd.tools.report.spending import PARTS, milliseconds, parts_of, percent, spending
 from gossip_hvd.topology.sites import listed
@@ -51,7 +51,8 @@ def _costs(report: Report) -> str:
     seconds = list(spent.values())
     shares = [f"{share}%" for share in (*percent(seconds), 100)]
     rows = zip([*spent, "one step"], milliseconds(seconds, sum(seconds)), shares, strict=True)
-    note = f"In a step a node sends {short(report.measured['megabytes_sent'])} MB."
+    sent = report.measured["megabytes_sent"]
+    note = f"In a mean step a node sends {short(sent)} MB." if sent else ""
     if hidden := report.measured["hidden_wait_seconds"]:
         note += (
             f" Messages travel for {short(1e3 * hidden)} ms while ranks compute: this hidden wait "
@@ -61,30 +62,30 @@ def _costs(report: Report) -> str:
     return f'<div>{table}<p class="soft">{note}</p></div>'
 
 
-IN_PARTS = (f"{PARTS[0]}, ms", *(f"+\xa0{part}" for part in PARTS[1:]), "= one step, ms")
-"""Heads of the columns that add up to a step."""
+def _heads(parts: Sequence[str]) -> list[str]:
+    """Heads of the columns that add up to a step."""
+    return [f"{parts[0]}, ms", *(f"+\xa0{part}" for part in parts[1:]), "= one step, ms"]
+
+
+def _parts_in(reports: Sequence[Report]) -> list[str]:
+    """The parts of a step that some of these runs have."""
+    spent = [spending(report.times) for report in reports]
+    return [PARTS[0], *(part for part in PARTS[1:] if any(part in one for one in spent))]
 
 
 def _side_by_side(reports: Sequence[Report]) -> str:
-    rows = []
+    rows, parts = [], _parts_in(reports)
     for report in reports:
-        seconds = [spending(report.times).get(part, 0.0) for part in PARTS]
-        sent = short(report.measured["megabytes_sent"])
-        rows.append((report.run.name, *milliseconds(seconds, sum(seconds)), sent))
-    return _table(["run", *IN_PARTS, MEASURES["megabytes_sent"]], rows, "cards")
-
-
-def _prediction(report: Report) -> str:
-    rows = [
-        (MEASURES[name], short(report.measured[name]), short(value))
-        for name, value in report.predicted.items()
-    ]
-    return _table(["", "measured", "predicted"], rows)
+        seconds = [spending(report.times).get(part, 0.0) for part in parts]
+        sent = report.measured["megabytes_sent"]
+        cells = *milliseconds(seconds, sum(seconds)), short(sent) if sent else "–"
+        rows.append((report.run.name, *cells))
+    return _table(["run", *_heads(parts), "sent by a node, MB a step"], rows, "cards")
 
 
 def _learning(reports: Sequence[Report]) -> Iterator[str]:
     found = learning(reports)
-    if not found:
+    if found.keys() <= {DISTANCE}:
         yield (
             "<h2>Learning</h2><p>The program has logged no numbers. Call "
             "<code>observation.log(loss=…, accuracy=…)</code> to see them here.</p>"
@@ -96,14 +97,9 @@ def _learning(reports: Sequence[Report]) -> Iterator[str]:
 
 def _of_run(report: Report, several: bool) -> Iterator[str]:
     name = report.run.name if several else ""
-    if report.predicted:
-        yield f"<h2>{_heading('what was to be expected', name)}</h2>{_prediction(report)}"
     if report.time_charts:
         yield f"<h2>{_heading('where the time went', name)}</h2>"
-        yield (
-            "<p>Training stands still while a rank waits for its node's gradients, mixes, or waits "
-            "for messages.</p>"
-        )
+        yield "<p>Training stands still in every part of a step but computing.</p>"
         yield _figures([*report.time_charts, *report.segment_charts])
         yield f"<h2>{_heading('ranks', name)}</h2>"
         yield (
@@ -120,7 +116,7 @@ def _of_run(report: Report, several: bool) -> Iterator[str]:
         )
         yield _uplinks(report)
     if report.pair_charts:
-        yield f"<h2>{_heading('who met whom', name)}</h2>"
+        yield f"<h2>{_heading('who met whom' if report.run.gossips else 'links', name)}</h2>"
         yield (
             "<p>Each row shows from which nodes a node has received. A pair with an orange border "
             "is slow: it moves less than half as much in a second as is "
@@ -135,8 +131,9 @@ def _heading(words: str, run: str = "") -> str:
 
 
 def _ranks(report: Report) -> str:
+    parts = _parts_in([report])
     head = [
-        *("rank", *IN_PARTS, "others wait for it, ms", "hidden wait, ms"),
+        *("rank", *_heads(parts), "others wait for it, ms", "hidden wait, ms"),
         *("score, fastest rank", "score, own best", "threads of gossip_hvd, % of a core"),
     ]
     rows, step = [], report.measured["step_seconds"]
@@ -144,7 +141,8 @@ def _ranks(report: Report) -> str:
         waits = [milliseconds([seconds], step)[0] for seconds in (one.held_up, one.hidden)]
         scores = f"{one.score:.2f}", f"{one.own_score:.2f}", f"{100 * one.threads:.1f}"
         name = f"{one.rank} on {one.host}"
-        rows.append((name, *milliseconds(parts_of(one), step), *waits, *scores))
+        seconds = [own for part, own in zip(PARTS, parts_of(one), strict=True) if part in parts]
+        rows.append((name, *milliseconds(seconds, step), *waits, *scores))
     return _table(head, rows, "cards", [one.slow for one in report.times])
 
 

@@ -143,5 +143,5 @@ def pairs(run: Run) -> Pairs:
     for (_, _, _, receiver, sender), time in busy.items():
         seconds[receiver, sender] += time
     steps = [step for its in run.ranks.values() for step in its.timed]
-    total = sum(end - begin for step in steps for _, begin, end in step.parts)
+    total = sum(step.duration for step in steps)
     return Pairs(rounds, nbytes, seconds, total / max(1, len(steps)))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from functools import cached_property
@@ -10,8 +10,9 @@ from functools import cached_property
 import numpy as np
 
 from gossip_hvd.methods.plan import PAPERS
+from gossip_hvd.tools.report.advice import causes_of_waits, suggestion
 from gossip_hvd.tools.report.chart import BarChart, Chart, GridChart, Line, LineChart, short
-from gossip_hvd.tools.report.curves import Curve, curves, in_order
+from gossip_hvd.tools.report.curves import DISTANCE, Curve, curves, in_order, step_times
 from gossip_hvd.tools.report.measures import measured
 from gossip_hvd.tools.report.pairs import Pairs, pairs
 from gossip_hvd.tools.report.run import Run
@@ -19,13 +20,10 @@ from gossip_hvd.tools.report.spending import (
     COMPUTING,
     MESSAGES,
     PARTS,
-    fewer_waits,
     milliseconds,
-    missed_overlap,
     parts_of,
     percent,
     spending,
-    suggestion,
 )
 from gossip_hvd.tools.report.times import STRAGGLER, RankTimes, rank_times
 from gossip_hvd.tools.report.uplinks import Uplink, uplinks
@@ -49,13 +47,11 @@ class Report:
 
     Attributes:
         run: as given.
-        predicted: some of ``measures.MEASURES``, as the caller has predicted them.
-        bandwidth: bytes per second of an uplink, if the caller knows them.
+        bandwidth: bytes per second of a node's link or a site's uplink, if the caller knows them.
     """
 
     def __init__(self, run: Run) -> None:
         self.run = run
-        self.predicted: Mapping[str, float] = {}
         self.bandwidth: float | None = None
 
     @cached_property
@@ -80,19 +76,19 @@ class Report:
 
     @cached_property
     def measured(self) -> dict[str, float]:
-        """See ``measures.MEASURES``."""
+        """See ``measures.measured``."""
         return measured(self.run, self.times, self.pairs)
 
     @property
     def method(self) -> str:
-        """Of the first model; if the job has chosen it, in that job's words."""
-        facts = next(iter(self.run.models.values()), {})
-        return str(facts.get("exchange", facts.get("method", "none")))
+        """Of all models, at the end; if the job has chosen it, in that job's words."""
+        found = (one.get("exchange", one.get("method")) for one in self.run.models.values())
+        return "; ".join(dict.fromkeys(map(str, found))) or "none"
 
     @property
     def timing(self) -> str:
         """Of the first model, at the end; files have the papers' names, such as ``"atc"``."""
-        found = str(next(iter(self.run.models.values()), {}).get("timing", "not recorded"))
+        found = str(self.run.first_model.get("timing", "not recorded"))
         return next((name for name, paper in PAPERS.items() if paper == found), found)
 
     @property
@@ -115,7 +111,7 @@ class Report:
             "nodes": f"{len(run.nodes)}" + f" sites of {sizes} machines" * bool(sizes),
             "ranks": str(sum(map(len, run.nodes))),
             "method": self.method,
-            "timing": self.timing,
+            **({"timing": self.timing} if run.gossips else {}),
             "command": run.command or "not recorded",
         }
 
@@ -126,6 +122,7 @@ class Report:
             return
         yield from self._savings()
         yield from self._largest_costs()
+        yield from self._link()
         yield from self._busiest_uplink()
         fastest = {f"{one.rank} on {one.host}": one.score for one in self.times}
         if slow := _slow(fastest):
@@ -139,7 +136,10 @@ class Report:
             usual = short(float(np.nanmedian(rate)) / 1e6)
             yield f"Slow ways from node to node ({usual} is usual): {', '.join(shown)}{more}.", True
         if not (self.pairs.slow or any(one.slow for one in self.times)):
-            yield "No rank and no pair of nodes is slow.", False
+            yield (
+                f"No rank{' and no pair of nodes' * bool(self.pairs.nbytes.any())} is slow.",
+                False,
+            )
         if fallbacks := sum(s.fallbacks for its in self.run.ranks.values() for s in its.main):
             yield f"Messages had to be sent again, in full, {fallbacks} times.", False
         yield from self._about_nodes()
@@ -151,23 +151,32 @@ class Report:
 
     def _savings(self) -> Iterator[tuple[str, bool]]:
         """What the job has chosen by itself, as its last line has said."""
-        for facts in self.run.models.values():
-            if text := str(facts.get("savings", "")):
-                yield text[0].upper() + text[1:], False
+        said = (str(facts.get("savings", "")) for facts in self.run.models.values())
+        for text in filter(None, dict.fromkeys(said)):
+            yield text[0].upper() + text[1:], False
 
     def _largest_costs(self) -> Iterator[tuple[str, bool]]:
         """The largest part of a step, with what to try; after computing, also the next one."""
         spent = spending(self.times)
-        (first, second, *_), seconds = spent, list(spent.values())
-        shares, step = percent(seconds), milliseconds(seconds, sum(seconds))[-1]
-        largest = f"The largest cost is {first}: {shares[0]}% of a step of {step} ms."
+        (first, *others), seconds = spent, list(spent.values())
+        shares = dict(zip(spent, percent(seconds), strict=True))
+        step = milliseconds(seconds, sum(seconds))[-1]
+        largest = f"The largest cost is {first}: {shares[first]}% of a step of {step} ms."
         yield f"{largest} {self._suggestion(first)}", False
-        if first == COMPUTING and shares[1] >= WORTH_A_LOOK:
-            yield f"Next is {second}: {shares[1]}%. {self._suggestion(second)}", False
-        if shares[list(spent).index(MESSAGES)] >= WORTH_A_LOOK:
-            model = next(iter(self.run.models.values()), {})
-            if sentence := missed_overlap(model, self.times):
-                yield sentence, False
+        if first == COMPUTING and others and shares[second := others[0]] >= WORTH_A_LOOK:
+            yield f"Next is {second}: {shares[second]}%. {self._suggestion(second)}", False
+        if shares.get(MESSAGES, 0) >= WORTH_A_LOOK:
+            yield from ((sentence, False) for sentence in causes_of_waits(self.run))
+
+    def _link(self) -> Iterator[tuple[str, bool]]:
+        """How long a step's bytes need on a link whose bandwidth the caller knows."""
+        megabytes = self.measured["megabytes_sent"]
+        if self.bandwidth and megabytes and not self.run.machines:
+            link, needed = short(self.bandwidth * 8e-6), short(1e9 * megabytes / self.bandwidth)
+            yield (
+                f"At the measured {link} Mbit/s, a node's bytes of a step need {needed} ms.",
+                False,
+            )
 
     def _busiest_uplink(self) -> Iterator[tuple[str, bool]]:
         if not self.uplinks:
@@ -182,13 +191,7 @@ class Report:
         yield words, False
 
     def _suggestion(self, part: str) -> str:
-        """What to try against a part; a slow rank is blamed if its delay explains half of it."""
-        spent, slowest = spending(self.times), min(self.times, key=lambda one: one.score)
-        delay = slowest.compute - spent[COMPUTING]
-        blamed = slowest.score < STRAGGLER and delay >= spent[part] / 2
-        model = next(iter(self.run.models.values()), {})
-        found = suggestion(part, slowest.rank if blamed else None, bool(self.pairs.slow))
-        return found or fewer_waits(model, self.times, len(self.run.nodes))
+        return suggestion(part, self.run, self.times, has_slow_pair=bool(self.pairs.slow))
 
     def _about_nodes(self) -> Iterator[tuple[str, bool]]:
         """Which nodes were lost, and where to see those that have joined."""
@@ -200,34 +203,41 @@ class Report:
             yield f"New nodes have joined: see the folder {later.name} for what followed.", False
 
     @property
-    def time_charts(self) -> list[BarChart]:
-        """Where the time of one step goes, by rank, if a whole step was observed."""
+    def time_charts(self) -> list[Chart]:
+        """Where the time went, by step and by rank, if a whole step was observed."""
         if not self.times:
             return []
+        steps, whole, compute = step_times(self.run)
+        lines = [Line("the whole step", 1, steps, whole), Line(COMPUTING, 0, steps, compute)]
         rows = [(f"rank {t.rank}", parts_of(t)) for t in self.times]
-        return [BarChart("Seconds of one step", PARTS, rows)]
+        return [
+            LineChart("Seconds of each step", "steps", lines, named=True),
+            BarChart("Seconds of one step", PARTS, rows),
+        ]
 
     @property
     def segment_charts(self) -> list[BarChart]:
-        """Ξ of each segment after the last sample, if there is one."""
+        """Ξ of each segment after the last sample, if the replicas have differed then."""
         estimates = [one for its in self.run.ranks.values() for _, one in its.estimates]
-        if not estimates or len(estimates[-1].segments) < 2:
+        number = max((one.number for one in estimates), default=0)
+        last = [pair for one in estimates if one.number == number for pair in one.segments.items()]
+        if len(last) < 2 or not any(distance > 0 for _, distance in last):
             return []
-        last = estimates[-1]
-        rows = [(name, (distance,)) for name, distance in last.segments.items()]
-        return [BarChart("Consensus distance by segment", (f"after round {last.number}",), rows)]
+        rows = [(name, (distance,)) for name, distance in last]
+        return [BarChart("Consensus distance by segment", (f"after step {number}",), rows)]
 
     @property
     def pair_charts(self) -> list[Chart]:
-        """Rounds, bytes and rates of all pairs of nodes, if any have met."""
+        """The rates of all pairs of nodes that have exchanged; under gossip also who met whom."""
         found, slow = self.pairs, frozenset(self.pairs.slow)
         if not found.nbytes.any():
             return []
-        return [
+        met: list[Chart] = [
             GridChart("Rounds in which two nodes met", found.rounds),
             GridChart("MB received", found.nbytes / 1e6),
-            GridChart("MB/s while a transfer is under way", found.rate / 1e6, slow),
         ]
+        rates = GridChart("MB/s while a transfer is under way", found.rate / 1e6, slow)
+        return [*met, rates] if self.run.gossips else [rates]
 
 
 def _slow(scores: dict[str, float]) -> str:
@@ -242,7 +252,7 @@ def learning(reports: Sequence[Report]) -> dict[str, list[Chart]]:
     """For each name that a program has logged, its curves of all runs against every axis."""
     names = in_order(name for report in reports for name in report.curves)
     axes = dict(AXES)
-    if not any(report.pairs.nbytes.any() for report in reports):
+    if not any(report.measured["megabytes_sent"] for report in reports):
         del axes["megabytes"]
     return {
         name: [
@@ -253,6 +263,7 @@ def learning(reports: Sequence[Report]) -> dict[str, list[Chart]]:
                 named=len(reports) > 1,
             )
             for what, axis in axes.items()
+            if what == "steps" or name != DISTANCE
         ]
         for name in names
     }

@@ -10,7 +10,7 @@ from typing import Any
 
 from gossip_hvd.failures.redaction import redacted
 from gossip_hvd.json_values import entries, finite, items, text, whole
-from gossip_hvd.observe.account import RoundTaken, StepTaken
+from gossip_hvd.observe.account import HOST, NODE, ROUNDS, RoundTaken, StepTaken
 from gossip_hvd.observe.command import redacted_again
 from gossip_hvd.observe.consensus import Estimate
 from gossip_hvd.observe.entries import round_of, step_of
@@ -70,7 +70,7 @@ class RankRun:
 
     @property
     def main(self) -> list[StepTaken]:
-        """The steps of the model that has most of them; every model's steps cover all time."""
+        """The job's steps; in files of 0.12.0 and before, those of the model that has most."""
         return max(self.steps.values(), key=len, default=[])
 
     @property
@@ -106,6 +106,17 @@ class Run:
         """From the start to the end of the last step."""
         last = (step for its in self.ranks.values() for step in its.main[-1:])
         return max((end for step in last for _, _, end in step.parts), default=0.0)
+
+    @property
+    def first_model(self) -> dict[str, Any]:
+        """The facts of the first model; empty if there is none."""
+        return next(iter(self.models.values()), {})
+
+    @property
+    def gossips(self) -> bool:
+        """Whether nodes have mixed their weights with those of some peers."""
+        every = (rounds for its in self.ranks.values() for rounds in its.rounds.values())
+        return any(taken.rule == "mix" for rounds in every for taken in rounds)
 
     @property
     def missing(self) -> list[int]:
@@ -147,10 +158,23 @@ def read_run(folder: Path) -> Run:
             _, its = next(read_lines(path), (0, {}))
             if its and its.get("run") == head.get("run"):
                 ranks[rank], _ = _read(path, models)
+    for alone in (ranks[node[0]] for node in nodes if len(node) == 1 and node[0] in ranks):
+        for step in alone.main:
+            _rename_node_wait(step)
     command = redacted_again(str(head.get("command", "")))
     # Hydra can name a run's folder after its arguments.
     name = redacted(folder.resolve().name)
     return Run(name, folder, nodes, models, ranks, command, head["machines"])
+
+
+def _rename_node_wait(step: StepTaken) -> None:
+    """Correct a step in which 0.12.0 or before has let a node's only rank wait for its node.
+
+    It has waited for the host library, unless its rounds have waited for peers.
+    """
+    kind = ROUNDS if step.waits or step.hidden else HOST
+    step.work += step.seconds(NODE) if kind == ROUNDS else 0.0
+    step.parts = [(kind if name == NODE else name, since, end) for name, since, end in step.parts]
 
 
 def _read(path: Path, models: dict[str, dict[str, Any]]) -> tuple[RankRun, dict[str, Any]]:

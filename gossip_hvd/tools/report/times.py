@@ -32,7 +32,7 @@ class RankTimes:
         step: the whole step; the sum of the next four.
         compute: forward, backward, the optimizer, and all else that the program does.
         node: waiting for the gradients of its node's other ranks.
-        exposed: waiting for messages while training stands still.
+        exposed: waiting for other nodes while training stands still.
         work: planning, copying and mixing.
         hidden: messages travelled while the program computed.
         held_up: other ranks waited for this one; summed over them.
@@ -82,7 +82,7 @@ def _times_of(
     its: RankRun, held_up: float, fastest: float, typical: float, computes: list[float]
 ) -> RankTimes:
     steps, count = its.timed, len(its.timed)
-    total = sum(end - begin for step in steps for _, begin, end in step.parts)
+    total = sum(step.duration for step in steps)
     until = steps[-1].parts[-1][2]  # since the start
     size = max(FEWEST, -(-len(computes) // PARTS))
     parts = [computes[i : i + size] for i in range(0, len(computes), size)]
@@ -93,7 +93,7 @@ def _times_of(
         total / count,
         sum(step.seconds(COMPUTE) for step in steps) / count,
         sum(step.seconds(NODE) for step in steps) / count,
-        sum(sum(step.waits.values()) for step in steps) / count,
+        sum(step.exposed for step in steps) / count,
         sum(step.work for step in steps) / count,
         sum(step.hidden for step in steps) / count,
         held_up / count,

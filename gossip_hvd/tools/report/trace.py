@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_hvd.json_values import entries, finite
-from gossip_hvd.observe.account import NODE
+from gossip_hvd.observe.account import HOST, NODE
 from gossip_hvd.observe.lines import RunError
 from gossip_hvd.tools.report.pairs import Sent, messages
 from gossip_hvd.tools.report.run import RankRun, Run
@@ -36,7 +36,7 @@ LANES = {"rounds": 100, "sent": 1000, "received": 2000}
 HOROVOD = 1_000_000
 """Process number of the first node's Horovod; larger than any rank."""
 
-NAMES = {NODE: "wait for the node's gradients"}
+NAMES = {NODE: "wait for the node's gradients", HOST: "wait for the all-reduce of all ranks"}
 
 
 def write_trace(run: Run, path: Path, last: int) -> None:

@@ -74,9 +74,7 @@ def test_fp16_halves_the_bytes_of_allreduce_and_other_options_are_named_once(me:
             "timing": {"method": "local_sgd", "timing": "awc"},
             "device_dense": {"method": "crossover", "device_dense": "/cpu:0"},
         }.items():
-            messages.forget(
-                "options", "no overlap"
-            )  # A job gives each piece of advice once.
+            messages.forget("options", "no overlap")  # A job gives each piece of advice once.
             with lines() as said:
                 loop(**options).train(me.rank)
             assert [word in line for line in said] == [True] * (me.rank == 0), said

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 import tensorflow as tf
 from any_keras import keras
-from keras_models import FEATURES, LAYERS, compiled, data, lines, on, sgd, small, values
 from blocked import causes_of_blocking
+from keras_models import FEATURES, LAYERS, compiled, data, lines, on, sgd, small, values
 from rank import Rank
 from ranks import Job, on_ranks
 

@@ -11,6 +11,7 @@ from unittest import mock
 import numpy as np
 import pytest
 from any_keras import apply, keras
+from blocked import causes_of_blocking
 from keras_models import (
     BOTH,
     CLASSES,
@@ -20,12 +21,10 @@ from keras_models import (
     backend,
     compiled,
     data,
-    lines,
     on,
     values,
 )
 from launch import SLOWER, launch
-from blocked import causes_of_blocking
 from rank import Rank
 from ranks import Job, on_ranks
 from which_keras import KERAS_2
@@ -302,7 +301,10 @@ def test_a_rank_that_is_bound_to_one_core_gets_a_second_inter_op_thread(module) 
 @on_ranks(on(["tensorflow"], [PAIR]))
 def test_a_job_with_one_inter_op_thread_does_not_overlap(me: Rank) -> None:
     model = compiled(hvd.DistributedOptimizer(momentum()), deep())
-    with causes_of_blocking() as causes, mock.patch.dict(os.environ, {"TF_NUM_INTEROP_THREADS": "1"}):
+    with (
+        causes_of_blocking() as causes,
+        mock.patch.dict(os.environ, {"TF_NUM_INTEROP_THREADS": "1"}),
+    ):
         for _ in range(3):
             model.train_on_batch(*data(me.rank))
     assert "one inter-op thread" in causes[-1]

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import numpy as np
-import pytest
-from any_keras import keras
-from keras_models import BOTH, compiled, data, on, sgd, small
+from keras_models import on
 from rank import Rank
 from ranks import Job, on_ranks
-from warned import warned
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.collectives.script_calls import ScriptCalls

@@ -8,7 +8,6 @@ import keras
 import numpy as np
 import pytest
 from keras_models import BOTH, backend, compiled, data, on, small, values
-from paced import paced
 from rank import Rank
 from ranks import Job, on_ranks
 from warned import warned

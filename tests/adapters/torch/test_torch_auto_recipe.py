@@ -8,13 +8,11 @@ from unittest import mock
 
 import pytest
 import torch
-from paced import paced
 from rank import Rank
 from ranks import Job, on_ranks
 from slow_link import late_machines, slow_link
 
 import gossip_hvd.torch as hvd
-from gossip_hvd import messages
 from gossip_hvd.advice import advise_for_attach
 from gossip_hvd.auto.policy import TRIAL
 from gossip_hvd.torch import ddp

@@ -8,8 +8,8 @@ from unittest import mock
 
 import pytest
 import torch
-from installed import needs
 from blocked import causes_of_blocking
+from installed import needs
 from rank import Rank
 from ranks import Job, on_ranks
 from torch import nn

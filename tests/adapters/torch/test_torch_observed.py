@@ -17,9 +17,9 @@ import torch
 from ranks import Job, on_ranks
 
 import gossip_hvd.torch as hvd
-from gossip_hvd.observe.account import ROUNDS
 from gossip_hvd.observe.observation import Observation
 from gossip_hvd.tools.report.pairs import pairs
+from gossip_hvd.tools.report.report import Report
 from gossip_hvd.tools.report.run import Run, read_run
 
 pytestmark = [pytest.mark.large_model, pytest.mark.slow_link]
@@ -125,7 +125,7 @@ def require_facts(run: Run, every: list[dict[str, Any]]) -> None:
     assert sent == received
     assert sent.total() >= sum(facts["sent"] for facts in every) > 0
     assert np.isfinite(pairs(run).rate).sum() > 0
-    assert [estimate.number for _, estimate in run.ranks[0].estimates] == [3, 6]
+    assert [estimate.number for _, estimate in run.ranks[0].estimates] == [*range(1, STEPS + 1)]
 
 
 @on_ranks([Job(2)])
@@ -154,27 +154,64 @@ def test_side_jobs_that_fail_cost_one_warning_each(rank: Any) -> None:
     assert offline.call_count == 3
 
 
-@on_ranks([Job(2)])
-def test_the_wait_of_one_optimizer_is_no_computation_of_the_other(rank: Any) -> None:
-    layers = [torch.nn.Linear(4, 4), torch.nn.Linear(4, 4)]
-    optimizers = [
-        hvd.DistributedOptimizer(torch.optim.SGD(one.parameters(), 0.01), one.named_parameters())
-        for one in layers
-    ]
-    with tempfile.TemporaryDirectory() as own:
-        folder = rank.gather(own)[0]
-        observation = hvd.observe(folder)
-        for _ in range(STEPS):
-            layers[1](layers[0](torch.ones(4))).sum().backward()
-            for optimizer in optimizers:
-                optimizer.step()
-                optimizer.zero_grad()
-        observation.close()
-        rank.gather(None)
-        by_model = read_run(Path(folder)).ranks[rank.rank].steps
-        rank.gather(None)
-    first, second = (
-        {part for step in steps if step.whole for part in step.parts if part[0] == ROUNDS}
-        for steps in by_model.values()
-    )
-    assert len(first & second) >= 2 * (STEPS - 2), "each model's steps have the rounds of both"
+def observed(rank: Any, iteration: Any, count: int, **how: Any) -> tuple[Report, dict[str, float]]:
+    """Observe so many iterations; return the report, and this rank's values."""
+    folder = rank.new_path()
+    observation = hvd.observe(folder, **how)
+    for _ in range(count):
+        iteration()
+    observation.close()
+    rank.gather(None)
+    return Report(read_run(folder)), observation.values()
+
+
+def wrapped(prefix: str, **options: Any) -> tuple[Any, Any]:
+    model = torch.nn.Linear(8, 8)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    return model, hvd.DistributedOptimizer(optimizer, model.named_parameters(prefix), **options)
+
+
+@pytest.mark.default_method
+@on_ranks([Job(2, "world")])
+def test_an_iteration_of_a_gan_is_one_step_with_every_exchange(rank: Any) -> None:
+    for options in ({}, {"method": "allreduce"}, {"method": "crossover"}):
+        (generator, g), (critic, d) = wrapped("g", **options), wrapped("d", **options)
+
+        def iteration(generator=generator, g=g, critic=critic, d=d) -> None:
+            fake = generator(torch.randn(4, 8))
+            d.zero_grad()
+            critic(fake.detach()).mean().backward()
+            d.step()
+            g.zero_grad()
+            critic(fake).mean().backward()
+            g.step()
+            d.synchronize()
+
+        report, values = observed(rank, iteration, STEPS)
+        assert report.steps == values["gossip/steps"] == STEPS, options
+        parts = (values[f"gossip/{name}_seconds"] for name in ("compute", "mixing", "exposed_wait"))
+        assert sum(parts) == pytest.approx(values["gossip/step_seconds"])
+        assert values["gossip/node_average_seconds"] == 0 < values["gossip/exposed_wait_seconds"]
+        assert report.measured["megabytes_sent"] > 0 < values["gossip/megabytes_sent"]
+        assert report.run.gossips == (options.get("method") == "crossover")
+        for optimizer in (g, d):
+            optimizer.gossip.close()
+
+
+@on_ranks([Job(3)])
+def test_a_callback_gets_the_consensus_distance_of_its_own_step(rank: Any) -> None:
+    (model, optimizer), told, exact = wrapped("m", timing="blocking"), {}, {}
+
+    def iteration() -> None:
+        optimizer.zero_grad()
+        (0.5 ** len(exact) * model(torch.randn(4, 8)).square().mean()).backward()
+        optimizer.step()
+        exact[len(exact) + 1] = optimizer.gossip.consensus_distance()
+
+    def note(values: dict[str, float], step: int) -> None:
+        told[step] = values.get("gossip/consensus_distance")
+
+    torch.manual_seed(rank.rank)
+    observed(rank, iteration, STEPS, every=2, callback=note)
+    expected = {step: pytest.approx(exact[step], rel=1e-4) for step in (2, 4, 6)}
+    assert told == (dict.fromkeys(expected) if rank.rank else expected)

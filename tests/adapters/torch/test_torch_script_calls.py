@@ -8,10 +8,9 @@ from contextlib import contextmanager
 from unittest import mock
 
 import torch
-from academic import mlp, sgd
+from academic import mlp
 from rank import Rank
 from ranks import Job, on_ranks
-from warned import warned
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.collectives import script_calls

@@ -11,11 +11,10 @@ from unittest import mock
 
 import pytest
 import torch
-from installed import needs
 from blocked import causes_of_blocking
+from installed import needs
 from rank import Rank
 from ranks import Job, on_ranks
-from warned import warned
 
 import gossip_hvd
 import gossip_hvd.torch as hvd

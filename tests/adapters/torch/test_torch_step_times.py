@@ -18,7 +18,6 @@ import gossip_hvd.torch as hvd
 from gossip_hvd.job import session
 from gossip_hvd.job.batches.machine_speeds import StepTimes
 from gossip_hvd.job.batches.sample_weight import DividedStep, sample_weight_of
-from gossip_hvd.job.batches.speeds import declare_samples
 from gossip_hvd.torch import ddp
 
 

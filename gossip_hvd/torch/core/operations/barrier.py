@@ -11,10 +11,10 @@ from gossip_hvd.job import session
 from gossip_hvd.torch.core.operations.handles import begin
 from gossip_hvd.torch.core.operations.process_sets import (
     ProcessSet,
+    count_if_world,
     global_process_set,
     has_own_operations,
     number_of,
-    count_if_world,
 )
 
 

@@ -33,9 +33,9 @@ from gossip_hvd.torch.core.operations.backend import (
 )
 from gossip_hvd.torch.core.operations.own_operations import Call, OwnOperation
 from gossip_hvd.torch.core.operations.process_sets import (
+    count_if_world,
     has_own_operations,
     is_world,
-    count_if_world,
 )
 from gossip_hvd.torch.core.operations.tensors import staged_for_horovod
 

@@ -6,7 +6,6 @@ It matches the calls of the ranks by name; see ``gossip_hvd.collectives.operatio
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,7 +19,7 @@ from gossip_hvd.errors import failing_as
 from gossip_hvd.job import session
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.backend import Pending
-from gossip_hvd.torch.core.operations.process_sets import number_of, count_if_world
+from gossip_hvd.torch.core.operations.process_sets import count_if_world, number_of
 from gossip_hvd.torch.core.operations.refused import RefusedError
 from gossip_hvd.torch.core.operations.tensors import (
     array_of,
