@@ -154,6 +154,7 @@ class Tuner(FixedOptions):
         savings: of its choices so far.
         error_check: which ``restart`` gives to the rounds.
         state: the policy's, from ``restart`` on, and only with ``auto``.
+        since: the first round with the present options; likewise.
         overlaps_only_if_auto: whether this optimizer would block under ``timing="backward"``.
     """
 
@@ -487,7 +488,7 @@ class Tuner(FixedOptions):
             self._window.keep_last(2)
             rounds, sees_backward = self.rounds, self.timer.sees_backward
             overlaps = rounds.backward and sees_backward and not self.overlaps_only_if_auto
-            self._announcer.announce(state, review, rounds, self._since, overlaps=overlaps)
+            self._announcer.announce(state, review, rounds, self.since, overlaps=overlaps)
             if choice := self._announcer.choice:
                 self.savings.note(choice, self.steps.rounds_in_one)
 
@@ -574,7 +575,7 @@ class Tuner(FixedOptions):
             config.all_reduce, config.timing, config.wire_dtype, one_peer=config.has_one_peer
         )
         self._gossips = self._chooses_method and config.is_gossip
-        self._since = self.rounds.number
+        self.since = self.rounds.number
 
 
 def tuner_of(engine: Engine) -> Tuner:

@@ -12,9 +12,9 @@ from gossip_hvd.adapter.checks.saved_replica import SavedReplica
 from gossip_hvd.adapter.checks.unused_speed import UnusedSpeed
 from gossip_hvd.auto.guards.data_skew import DataSkew
 from gossip_hvd.auto.guards.drift import Drift
-from gossip_hvd.auto.guards.habits import BentGradients, WeightEdits
 from gossip_hvd.auto.guards.rare_rows import RareRows
 from gossip_hvd.auto.guards.shared_updates import SharedUpdates
+from gossip_hvd.auto.guards.weight_edits import WeightEdits
 from gossip_hvd.auto.sampling.check import Check
 from gossip_hvd.auto.sampling.gathering import SampleGatherer
 from gossip_hvd.auto.sampling.sampler import StepSampler
@@ -27,7 +27,6 @@ CHECKS: tuple[type[Check], ...] = (
     FiniteWeights,
     SharedUpdates,
     WeightEdits,
-    BentGradients,
     DataSkew,
     Drift,
     RareRows,

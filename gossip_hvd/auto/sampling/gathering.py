@@ -2,7 +2,8 @@
 
 With a named method the samples become rarer as the run goes on. With ``method="auto"`` they never
 do, since the data may change at any time, and every step of this library's all-reduce is sampled
-until the checks have their verdicts. A step of the host library's all-reduce is never sampled.
+until the checks have their verdicts. So are the first steps of gossip, so that its trial already
+shows drift. A step of the host library's all-reduce is never sampled.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from gossip_hvd.auto.sampling.samples import (
     Probe,
     is_sampled,
 )
+from gossip_hvd.auto.tuner import tuner_of
 from gossip_hvd.buffer.sampling import VALUES
 
 FIRST = 2
@@ -32,6 +34,9 @@ broadcast their state after the first iteration, in which a model may have sever
 
 PERIOD = 8
 """The reductions between two samples of a job that chooses its method."""
+
+FIRST_OF_GOSSIP = range(2, 7)
+"""Such a job also samples these steps of each kind of gossip; the first has equal replicas."""
 
 INCOMPLETE = 32
 """Steps for which rank 0 keeps samples while those of some nodes are missing."""
@@ -56,7 +61,13 @@ class SampleGatherer(Subscriber):
             return True
         is_early = sampler.total < RAREST and is_sampled(sampler.total)
         period = PERIOD if sampler.chooses_method else RAREST
-        return is_early or (sampler.rounds + 1) % period == 0
+        return is_early or (sampler.rounds + 1) % period == 0 or self._has_gossip_just_begun()
+
+    def _has_gossip_just_begun(self) -> bool:
+        sampler = self.sampler
+        if not sampler.chooses_method or sampler.all_reduces or not (engine := sampler.engine):
+            return False
+        return sampler.rounds - tuner_of(engine).since in FIRST_OF_GOSSIP
 
     def on_sample(self, probe: Probe) -> None:  # noqa: D102
         sampler, self._own = self.sampler, probe

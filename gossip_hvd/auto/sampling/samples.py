@@ -51,7 +51,6 @@ class Probe:
         names: of the parameters.
         epsilons: the relative resolution of their dtypes.
         gradient: as the reduction has left it, without a loss scale.
-        averaged: the mean of all nodes, if an all-reduce has replaced the gradient since.
         used: the gradient that the optimizer was given.
         before, after: the weights around the local step, without any mixing.
         sizes: the numbers of values of the whole parameters.
@@ -70,7 +69,6 @@ class Probe:
     responses: Sequence[StepResponse] = ()
     trial: Trial | None = None
     trial_has_stepped: bool = False
-    averaged: Floats | None = None
 
     def rows(self) -> Floats:
         """Return the rows ``GRADIENT`` to ``WEIGHTS``, by row, parameter and value."""

@@ -18,8 +18,16 @@ from torch.nn import functional
 
 import gossip_hvd.torch as hvd
 from gossip_hvd.auto.candidates import ALL_REDUCES
-from gossip_hvd.auto.findings import DATA_SKEW, DRIFT, RARE_ROWS, SHARED_UPDATES, SHUFFLED_DATA
+from gossip_hvd.auto.findings import (
+    CLIPPING,
+    DATA_SKEW,
+    DRIFT,
+    RARE_ROWS,
+    SHARED_UPDATES,
+    SHUFFLED_DATA,
+)
 from gossip_hvd.auto.guards.data_skew import DataSkew
+from gossip_hvd.auto.policy import TRIAL
 from gossip_hvd.torch.core.checks import checked_steps
 from gossip_hvd.torch.core.checks.local_parameters import GradientMarks
 
@@ -120,7 +128,7 @@ class Regression(Training):
 @on_ranks([Job(4)])
 def test_gossip_ends_when_the_replicas_drift_and_all_reduce_goes_on_from_their_mean(me: Rank):
     with slow_link(1.0, 12.0), findings() as found:
-        run = Regression(me, lambda weights, _: torch.optim.SGD(weights, 2.0), timing="delayed")
+        run = Regression(me, lambda weights, _: torch.optim.SGD(weights, 1.0), timing="delayed")
         assert run.train(120).gossips
         assert DRIFT not in found
         run.optimizer.param_groups[0]["lr"] = 5.5
@@ -128,6 +136,27 @@ def test_gossip_ends_when_the_replicas_drift_and_all_reduce_goes_on_from_their_m
     assert me.rank or 120 < found[DRIFT] <= 160, found
     assert len(set(me.gather(run.model.weight.detach().numpy().tobytes()))) == 1
     assert run.loss() < 0.15
+
+
+@on_ranks([Job(4)])
+def test_a_rate_that_gossip_does_not_bear_ends_its_trial_before_the_loss_shows_it(me: Rank) -> None:
+    with slow_link(1.0, 12.0), findings() as found:
+        run = Regression(me, lambda weights, _: torch.optim.SGD(weights, 5.0), timing="delayed")
+        losses = {step: run.loss().item() for step in range(80) if run.train(1).gossips}
+    assert me.rank or found[DRIFT] <= min(losses) + 7, (found, losses)
+    assert 0 < len(losses) <= TRIAL
+    assert max(losses.values()) < 2 * losses[min(losses)], losses
+
+
+@on_ranks([Job(2)])
+def test_clipping_by_value_under_sgd_is_found_in_the_first_steps_of_gossip(me: Rank) -> None:
+    class Clipped(Classes):
+        def before_step(self):
+            nn.utils.clip_grad_value_(self.model.parameters(), 1e-3)
+
+    with scripted({1: "allreduce", 12: "gossip"}), findings() as found:
+        Clipped(me, torch.optim.SGD).train(24)
+    assert 12 < found[CLIPPING] <= 24, found
 
 
 @on_ranks([Job(2)])

@@ -181,10 +181,6 @@ def mask(model):
     model[2].weight.data[:, ::2] = 0
 
 
-def clip_by_value(model):
-    nn.utils.clip_grad_value_(model.parameters(), 3e-3)
-
-
 HABITS = {
     "": {"before": lambda model: nn.utils.clip_grad_norm_(model.parameters(), 1e-3)},
     "calls a collective": {"before": lambda model: hvd.allgather(model[0].bias.grad)},
@@ -192,7 +188,6 @@ HABITS = {
     "masks or constrains '2.weight'": {"after": mask},
     "has the mask": {"prepare": lambda model: prune.l1_unstructured(model[0], "weight", 0.5)},
     "keeps the rows of '0.weight' at length 1": {"kind": UnitRows},
-    "by value or by row": {"before": clip_by_value},
 }
 
 

@@ -109,13 +109,8 @@ class CheckedSteps:
 
     def reduced(self) -> None:
         """The gradients are those that the program gets."""
-        if self._is_unread:
-            return
-        if not self._has_own_gradient:
+        if not (self._is_unread or self._has_own_gradient):
             self._sample_gradient()
-        elif self._probe is not None:
-            with self._sampler.reading(Values.STEP):
-                self._select("averaged", (p.grad for p in self._probed))
 
     def _sample_gradient(self) -> None:
         with self._sampler.reading(Values.STEP):
@@ -158,8 +153,6 @@ class CheckedSteps:
                 found = self._copy_selected()
                 probe.before, probe.after = found["before"], found["after"]
                 probe.gradient = found["gradient"] / mistakes.loss_scale()
-                if "averaged" in found:
-                    probe.averaged = found["averaged"] / mistakes.loss_scale()
                 probe.used = found.get("used")
                 if probe.used is not None:  # A fused optimizer divides by the loss scale itself.
                     probe.used /= float(getattr(self._optimizer.itself, "grad_scale", None) or 1)

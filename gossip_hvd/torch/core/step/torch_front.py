@@ -19,7 +19,7 @@ from gossip_hvd.adapter.option_facts import facts_of
 from gossip_hvd.adapter.options import EngineOptions
 from gossip_hvd.adapter.registry import run_all_pending
 from gossip_hvd.advice import either, name_of
-from gossip_hvd.auto.guards.habits import WeightEdits
+from gossip_hvd.auto.guards.weight_edits import WeightEdits
 from gossip_hvd.buffer.blocks import Segments
 from gossip_hvd.engine.engine import Engine
 from gossip_hvd.engine.saving.checking import fingerprint
