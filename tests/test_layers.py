@@ -242,24 +242,17 @@ def test_the_top_has_few_folders_and_they_form_no_circle() -> None:
 
 
 def test_imports_have_no_cycles() -> None:
-    """This includes imports within a unit, and in the core also those for annotations."""
+    """This includes imports within a unit, inside functions, and for annotations."""
     needs = {
         path: {
             file_of(one.module)
             for one in imports(path)
-            if one.module.startswith("gossip_hvd.")
-            and not (one.typing_only and not str(path).startswith(("engine/", "transport/")))
-            and file_of(one.module) in FILES
+            if one.module.startswith("gossip_hvd.") and file_of(one.module) in FILES
         }
         - {path}
         for path in FILES
     }
-    left = dict(needs)
-    while left:
-        free = [path for path, wanted in left.items() if not wanted & set(left)]
-        assert free, f"these files import each other in a cycle: {sorted(map(str, left))}"
-        for path in free:
-            del left[path]
+    TopologicalSorter(needs).prepare()  # Its CycleError names the files.
 
 
 def test_external_libraries_are_imported_in_one_place() -> None:

@@ -56,7 +56,7 @@ def rounded_for_mixing(values: Array, steps: Array, rows: Rows, precision: Preci
     """
     with np.errstate(over="ignore"):
         margins = (MARGIN * steps).astype(np.float32)
-    values, out = np.require(values, np.float32, "CAW"), np.empty(values.size, np.float32)
+    values, out = np.require(values, np.float32, ["C", "A", "W"]), np.empty(values.size, np.float32)
     of_rows = ctypes.c_long(rows.count), pointer(rows.sizes), pointer(margins)
     library().gossip_round(*of_rows, *map(ctypes.c_float, precision), pointer(values), pointer(out))
     return out

@@ -391,19 +391,21 @@ def test_the_baseline_resumes_a_checkpoint_of_the_default_with_a_frozen_layer(me
 
 
 @on_ranks([Job(2, "world")])
-@pytest.mark.parametrize("choice", ["allreduce", "normalized-4"])
-def test_the_default_resumes_with_a_layer_that_is_frozen_after_restore(me: Rank, choice) -> None:
-    with mock.patch.dict(os.environ, GOSSIP_HVD_CHOICE=choice):
-        old, new = Script(me).train(1), Script(me)
-    old.model[0].requires_grad_(False)
-    hvd.save_checkpoint(path := me.new_path(), model=old.train(2).model, optimizer=old.optimizer)
-    assert hvd.restore(path, model=new.model, optimizer=new.optimizer).rounds == {"": 3}
-    new.model[0].requires_grad_(False)
-    new.random.set_state(old.random.get_state())
-    saved = old.weights
-    error = (new.train(1).weights - old.train(1).weights).norm()
-    assert error <= (choice != "allreduce") * 0.5 * (old.weights - saved).norm()
-    assert hvd.allgather(new.weights[None]).eq(new.weights).all()
+def test_the_default_resumes_with_a_layer_that_is_frozen_after_restore(me: Rank) -> None:
+    for choice in ("allreduce", "normalized-4"):
+        with mock.patch.dict(os.environ, GOSSIP_HVD_CHOICE=choice):
+            old, new = Script(me).train(1), Script(me)
+        old.model[0].requires_grad_(False)
+        hvd.save_checkpoint(
+            path := me.new_path(), model=old.train(2).model, optimizer=old.optimizer
+        )
+        assert hvd.restore(path, model=new.model, optimizer=new.optimizer).rounds == {"": 3}
+        new.model[0].requires_grad_(False)
+        new.random.set_state(old.random.get_state())
+        saved = old.weights
+        error = (new.train(1).weights - old.train(1).weights).norm()
+        assert error <= (choice != "allreduce") * 0.5 * (old.weights - saved).norm()
+        assert hvd.allgather(new.weights[None]).eq(new.weights).all()
 
 
 @on_ranks([Job(2, "world")])
