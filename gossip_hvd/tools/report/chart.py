@@ -36,12 +36,14 @@ class LineChart:
         axis: what the horizontal axis shows, with its unit.
         lines: one for each run.
         named: whether a legend names them.
+        top: if given, the vertical axis goes from zero to the largest value, but no further.
     """
 
     title: str
     axis: str
     lines: Sequence[Line]
     named: bool = False
+    top: float | None = None
 
 
 @dataclass(frozen=True)

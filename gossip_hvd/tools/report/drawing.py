@@ -100,7 +100,9 @@ def _(chart: LineChart, axes: Any) -> None:
         style = {"color": COLOURS[line.style % 6], "linestyle": DASHES[line.style % 6]}
         axes.plot(line.xs[known], line.ys[known], marker="o" * int(known.sum() == 1), **style)
     low, high = axes.dataLim.intervaly
-    if 0 <= low <= 0.4 * high or 0 <= low == high:
+    if chart.top is not None:
+        axes.set_ylim(0, min(1.05 * high, chart.top) if high > 0 else 1)
+    elif 0 <= low <= 0.4 * high or 0 <= low == high:
         axes.set_ylim(0, 1.05 * high or 1)
     axes.locator_params(nbins=5, steps=[1, 2, 5, 10])
     axes.locator_params("x", integer=chart.axis == "steps")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
@@ -209,9 +210,10 @@ class Report:
             return []
         steps, whole, compute = step_times(self.run)
         lines = [Line("the whole step", 1, steps, whole), Line(COMPUTING, 0, steps, compute)]
+        top = 2 * float(np.quantile(whole, 0.95))  # A few long steps must not flatten the others.
         rows = [(f"rank {t.rank}", parts_of(t)) for t in self.times]
         return [
-            LineChart("Seconds of each step", "steps", lines, named=True),
+            LineChart("Seconds of each step", "steps", lines, named=True, top=top),
             BarChart("Seconds of one step", PARTS, rows),
         ]
 
@@ -261,6 +263,7 @@ def learning(reports: Sequence[Report]) -> dict[str, list[Chart]]:
                 axis,
                 _lines(reports, name, what),
                 named=len(reports) > 1,
+                top=math.inf if name == DISTANCE else None,
             )
             for what, axis in axes.items()
             if what == "steps" or name != DISTANCE
