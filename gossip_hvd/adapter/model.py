@@ -381,9 +381,10 @@ class Model:
         with self.first_meeting.mixing(self.engine, of_step=True):
             self.run(self.engine.after_step())
         self.first_meeting.stepped()
-        self._observe_step(is_skipped=False)
+        self.observe_step()
 
-    def _observe_step(self, *, is_skipped: bool) -> None:
+    def observe_step(self, *, is_skipped: bool = False) -> None:
+        """Tell an observer that the step of the last reduction has ended; repeats do not count."""
         if (observation := self.session.observation) is not None:
             self._record.mark("stepped", number=self.engine.number, about=is_skipped)
             observation.ran(self.engine)
@@ -439,7 +440,7 @@ class Model:
             self._keep_weights()
             self.skipped += 1
             self.run(self.engine.after_step())
-        self._observe_step(is_skipped=True)
+        self.observe_step(is_skipped=True)
         if self.skipped == WITHOUT_STEP and self.engine.defers:
             messages.warn(
                 "reductions without a step",

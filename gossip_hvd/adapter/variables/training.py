@@ -616,6 +616,8 @@ class VariablesTraining:
         self.model.before_step()
         if self._used == (GRADIENTS,) and self.model.engine.timing == "awc":
             self.model.after_step()  # Nothing follows the step, which is sure to come.
+        elif self._used == (GRADIENTS,):
+            self.model.observe_step()
         self.seconds += time.monotonic() - started
 
     def _reduced(self) -> None:
