@@ -24,6 +24,7 @@ HERE = Path(__file__).parent
 RELEASES = (
     *("fc6f948", "893e9b9", "4a0bcfa", "844b916", "0f77ad4", "a6fd7a7", "391b905", "c062a3c"),
     *("f06b502", "8cbff02", "770e8d5", "bfd2da9", "ef1fd43", "8c80d1a", "296ad82", "3b2bb46"),
+    "5bcd245",
 )
 """The oldest first."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from copy import deepcopy
+from itertools import product
 from pathlib import Path
 from unittest.mock import patch
 
@@ -105,9 +106,10 @@ def test_checkpoints_of_the_other_releases_go_on(me: Rank) -> None:
 
 @on_ranks([Job(2)])
 def test_old_jobs_that_a_later_release_has_resumed_and_saved_go_on(me: Rank) -> None:
-    with stored_by("3b2bb46.resumed") as folder:
-        assert {path.name for path in folder.iterdir()} == BEGUN_BY.keys()
-        check_training_goes_on(me, "3b2bb46.resumed", folder)
+    for release in "3b2bb46.resumed", "5bcd245.resumed":
+        with stored_by(release) as folder:
+            assert {path.name for path in folder.iterdir()} == BEGUN_BY.keys()
+            check_training_goes_on(me, release, folder)
 
 
 @on_ranks([Job(2)])
@@ -163,8 +165,8 @@ def test_three_nodes_go_on_from_the_mean_of_a_released_checkpoint(me: Rank) -> N
 
 @on_ranks([Job(2)])
 def test_checkpoints_of_method_auto_go_on_in_the_method_that_it_had_chosen(me: Rank) -> None:
-    with stored_by("3b2bb46.auto") as folder:
-        for case, schedule in SCHEDULES.items():
+    for release, (case, schedule) in product(("3b2bb46", "5bcd245"), SCHEDULES.items()):
+        with stored_by(f"{release}.auto") as folder:
             with scripted(schedule):
                 run, _ = restored_whole(me, "auto", folder / case)
                 present = run.optimizer.gossip._model.engine.tuner.state.present
@@ -172,7 +174,7 @@ def test_checkpoints_of_method_auto_go_on_in_the_method_that_it_had_chosen(me: R
                 assert present == config_named(chosen), case
                 error = np.abs(run.step() - np.load(folder / case / f"next{me.rank}.npy")).max()
                 run.optimizer.gossip.drain()
-            # That release has quantized these tensors, which are now averaged exactly.
+            # These releases have quantized these tensors, which are now averaged exactly.
             assert max(me.gather(error)) < (0.05 if case == "four_bits" else 1e-6), (case, error)
 
 
