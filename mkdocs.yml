@@ -20,7 +20,7 @@ validation:
   anchors: warn
 
 hooks: [tools/docs_pages.py]
-watch: [README.md, gossip_hvd]
+watch: [README.md]
 
 markdown_extensions:
   - admonition
@@ -32,23 +32,6 @@ plugins:
   - search:
       pipeline: [stopWordFilter]
       separator: '[\s\-,:!=\[\]()"`]+|\.(?!\d)'
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            allow_inspection: false  # read the source; import nothing
-            extensions: [tools/docs_api.py]
-            docstring_section_style: list
-            docstring_options: {warn_unknown_params: false, warn_missing_types: false}
-            filters: public
-            members_order: [__all__, source]
-            group_by_category: false
-            merge_init_into_class: true
-            separate_signature: true
-            show_root_heading: true
-            show_source: false
-            show_bases: false
 
 nav:
   - Home: index.md

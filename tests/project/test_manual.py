@@ -2,6 +2,8 @@
 
 import ast
 import re
+import subprocess
+import sys
 from functools import cache
 from pathlib import Path
 
@@ -33,7 +35,7 @@ NO_STRINGS = {
 
 
 def prose(path):
-    return re.sub(r"(?ms)^```.*?^```", "", path.read_text(encoding="utf-8"))
+    return re.sub(r"(?ms)^(```|~~~).*?^\1", "", path.read_text(encoding="utf-8"))
 
 
 def links(path):
@@ -67,6 +69,12 @@ def test_links_lead_to_files_and_headings(page):
         target = page.parent / path if path else page
         assert target.exists(), path
         assert not anchor or anchor in anchors(target), f"{path}#{anchor}"
+
+
+def test_the_api_pages_have_the_docstrings_of_today():
+    command = [sys.executable, "-m", "tools.docs_api", "--check"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
 
 
 def test_links_lead_from_the_readme_to_every_page():

@@ -75,9 +75,10 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
 ) -> torch.optim.Optimizer:
     """Let an optimizer train together with those of all other ranks.
 
-    From now on ``backward`` averages gradients over the ranks of a node, and ``step`` mixes the
-    weights with other nodes. If another distributed optimizer trained the same parameters, this one
-    replaces it there; one that has lost all its parameters must be wrapped again before it steps.
+    By default ``backward`` averages the gradients over all ranks, in fewer bits where that pays.
+    Under gossip it averages them inside the node, and ``step`` mixes the weights with other nodes.
+    If another distributed optimizer trained the same parameters, this one replaces it there; one
+    that has lost all its parameters must be wrapped again before it steps.
 
     Args:
         optimizer: an optimizer of PyTorch; it gets the attribute ``gossip``, a ``TorchGossip``.
