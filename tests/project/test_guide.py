@@ -59,9 +59,17 @@ def follow(tmp_path, monkeypatch):
     return follow
 
 
+@pytest.mark.prose
+def test_every_script_chooses_its_gpu():
+    pages = "".join(page.read_text(encoding="utf-8") for page in ROOT.glob("docs/guide/*.md"))
+    scripts = [one for one in re.findall(r"(?ms)^```python\n(.*?)^```", pages) if "hvd.init" in one]
+    assert len(scripts) == 6
+    assert all("hvd.local_rank() %" in script for script in scripts)
+
+
 def test_the_first_run_learns(follow):
     printed = follow("first-run.md", launcher="horovodrun")
-    assert len(first_block("first-run.md", "python").splitlines()) <= 30
+    assert len(first_block("first-run.md", "python").splitlines()) <= 35
     assert numbers_after("accuracy", printed)[-1] > 90
 
 
