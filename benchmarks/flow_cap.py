@@ -59,6 +59,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.flow_cap")
     parser.add_argument("--megabits", type=int, default=1000, help="of a link, in each second")
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=[*WAYS])
+    parser.add_argument("--congestion", default="cubic", help="TCP's congestion control")
     parser.add_argument("--name", default="cap", help="prefix of the hosts' names")
     parser.add_argument("--rank", action="store_true", help=argparse.SUPPRESS)
     asked = parser.parse_args()
@@ -67,7 +68,7 @@ def main() -> None:
         return
     exit_on_sigterm()
     print("| connections | no cap | flows capped at a fifth |\n|---|--:|--:|")
-    with Testbed(2, f"{asked.megabits}mbit", name=asked.name) as bed:
+    with Testbed(2, f"{asked.megabits}mbit", name=asked.name, congestion=asked.congestion) as bed:
         for way in asked.ways:
             parts = [measure(bed, way, asked.megabits, is_capped=one) for one in (False, True)]
             print(f"| {way} | {parts[0]:.0%} | {parts[1]:.0%} |", flush=True)

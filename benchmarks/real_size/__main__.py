@@ -6,6 +6,7 @@
     python -m benchmarks.real_size gossip            # Crossover-SGD against Horovod in fp16
     python -m benchmarks.real_size bits              # the normalized all-reduces against 4 bits
     python -m benchmarks.real_size drift             # what drift_correction adds
+    python -m benchmarks.real_size overlap           # delayed gossip against no exchange
 
 Forward and backward are sleep, as on the host of a GPU. The optimizer and the exchange are real.
 """
@@ -15,7 +16,7 @@ from __future__ import annotations
 import argparse
 import sys
 
-from benchmarks.real_size.comparison import COMPARISONS, REPEATS, TABLES, run
+from benchmarks.real_size.comparison import COMPARISONS, REPEATS, STEMS, TABLES, run
 from benchmarks.real_size.rows import EVERY_ROW
 from benchmarks.testbed import exit_on_sigterm, refusal
 from tools.tables import outdated
@@ -39,8 +40,8 @@ def main() -> str | None:
         return f"real_size: the rows are {', '.join(rows)}; other comparisons have others."
     if reason := refusal():
         return f"real_size: {reason}"
-    if given.save and (given.width != 64 or given.comparison != "all-reduce"):
-        return "real_size: --save needs the whole model, and the comparison of all-reduces."
+    if given.save and (given.width != 64 or given.comparison not in STEMS):
+        return "real_size: --save needs the whole model, and the comparison all-reduce or overlap."
     settings = {"names": given.only, "repeats": given.repeats, "width": given.width}
     print(run(given.comparison, save=given.save, **settings))
     for page, text in outdated(TABLES).items() if given.save else ():

@@ -32,13 +32,16 @@ from benchmarks.real_size.rows import (
     HOROVOD,
     HOROVOD_32,
     NORMALIZED,
+    OVERLAP_ROWS,
     ROWS,
-    SLEEP,
     Row,
 )
 from tools.tables import Tables, markdown
 
-REPEATS, STEM = 3, "real-size-all-reduce"
+REPEATS, STEM, OVERLAP_STEM = 3, "real-size-all-reduce", "real-size-overlap"
+
+STEMS = {"all-reduce": STEM, "overlap": OVERLAP_STEM}
+"""The comparisons that the manual shows, and their files in benchmarks/results."""
 
 RUN = 1000
 """The steps of the run with which the cost of trials is compared."""
@@ -51,7 +54,7 @@ def measure(name: str, repeats: int = REPEATS, width: int = 64) -> Measured:
     """Run the row of that name."""
     row = EVERY_ROW[name]
     rate = f"{round(1000 * row.gigabits / row.slowed)}mbit" if row.gigabits < math.inf else None
-    bench = Bench(row.hosts, row.ranks, rate, compute=SLEEP * row.slowed, steps=row.steps)
+    bench = Bench(row.hosts, row.ranks, rate, compute=row.sleep * row.slowed, steps=row.steps)
     words = "--row", name, "--repeats", f"{repeats}", "--width", f"{width}", "--entrants"
     # Those settings of Open MPI help Horovod on slow links only.
     settings = TUNED if row.gigabits <= 1 and HOROVOD in row.horovods else {}
@@ -161,20 +164,30 @@ def drift_table(rows: Iterable[Measured], figure: str = "step") -> str:
     return markdown(["ms a step", "without", "with `drift_correction`", "ratio"], lines)
 
 
+def overlap_table(rows: Iterable[Measured], figure: str = "step") -> str:
+    """Return each entrant's step as a multiple of a step without any exchange."""
+    entrants, lines = (HOROVOD, *next(iter(OVERLAP_ROWS.values())).entrants), []
+    for row in rows:
+        alone, *others = ([block[figure] for block in row[name]] for name in (ALONE, *entrants))
+        lines.append([EVERY_ROW[row["row"]].title, ms(alone), *(ratio(x, alone) for x in others)])
+    return markdown(["times as long as no exchange", f"{ALONE}: ms", *entrants], lines)
+
+
 COMPARISONS: dict[str, tuple[Mapping[str, Row], Callable[..., str]]] = {
     "all-reduce": (ALL_REDUCE_ROWS, all_reduce_table),
     "gossip": (ROWS, table),
     "bits": (BITS_ROWS, bits_table),
     "drift": (DRIFT_ROWS, drift_table),
+    "overlap": (OVERLAP_ROWS, overlap_table),
 }
-"""The rows of each comparison, and what makes their table. The manual shows the first."""
+"""The rows of each comparison, and what makes their table."""
 
 
-def _with_other_stored_rows(rows: list[Measured]) -> list[Measured]:
+def _with_other_stored_rows(stem: str, rows: list[Measured]) -> list[Measured]:
     """Add the stored rows that were not measured again; each of these names its own commit."""
-    if not (RESULTS / f"{STEM}.json").exists():
+    if not (RESULTS / f"{stem}.json").exists():
         return rows
-    stored = load(STEM)
+    stored = load(stem)
     earlier = {row["row"]: {"commit": stored["about"]["commit"], **row} for row in stored["rows"]}
     by_name = earlier | {row["row"]: row for row in rows}
     return [by_name[name] for name in EVERY_ROW if name in by_name]
@@ -192,13 +205,14 @@ def run(
 
     With ``save``, the rows are stored in benchmarks/results, beside the other ones there.
     """
-    file, (every, text_of) = ResultFile("real_size", STEM), COMPARISONS[comparison]
+    stem, (every, text_of) = STEMS.get(comparison, ""), COMPARISONS[comparison]
+    file = ResultFile("real_size", stem)
     rows = []
     for name in names or every:
         rows.append(measure(name, repeats, width))
         print(json.dumps(rows[-1]), file=sys.stderr, flush=True)  # All take twenty minutes.
     if save:
-        file.write({"rows": _with_other_stored_rows(rows)})
+        file.write({"rows": _with_other_stored_rows(stem, rows)})
     return f"{text_of(rows)}\nIn processor time:\n{text_of(rows, 'cpu')}"
 
 

@@ -34,7 +34,9 @@ CHOOSING: dict[str, dict[str, Any]] = {AUTO_METHOD: {"method": "auto"}}
 PLAIN: dict[str, dict[str, Any]] = {DELAYED: GOSSIP[DELAYED], DELAYED_32: {"timing": "delayed"}}
 DRIFT = {name: f"{name}, drift_correction" for name in PLAIN}
 CORRECTED = {DRIFT[name]: {**options, "drift_correction": True} for name, options in PLAIN.items()}
-OURS = GOSSIP | ALL_REDUCE | NORMALIZED | CHOOSING | PLAIN | CORRECTED
+GOSSIPGRAD = "GossipGraD"
+PAPERS: dict[str, dict[str, Any]] = {GOSSIPGRAD: {"method": "gossipgrad", "timing": "delayed"}}
+OURS = GOSSIP | ALL_REDUCE | NORMALIZED | CHOOSING | PLAIN | CORRECTED | PAPERS
 """The options of ``DistributedOptimizer``."""
 
 INSIDE_THE_NODE = {"method": "none"}
@@ -42,7 +44,7 @@ INSIDE_THE_NODE = {"method": "none"}
 
 WARM_UP = {ALONE: 1, HOROVOD: 1, HOROVOD_32: 1, AUTO: 8, INT4: 4, DELAYED: 4}
 WARM_UP |= dict.fromkeys(ALL_REDUCE | NORMALIZED | CHOOSING, 8)
-WARM_UP |= dict.fromkeys(PLAIN | CORRECTED, 4)
+WARM_UP |= dict.fromkeys(PLAIN | CORRECTED | PAPERS, 4)
 """Steps before the first block. A job first learns its link and how far apart its nodes are, and
 checks the script in most of its first eight steps. ``"auto"`` also completes its trials first."""
 
@@ -66,6 +68,7 @@ class Row(NamedTuple):
         horovods: the entrants of the other job, which is ours in ``DRIFT_ROWS`` and ``BITS_ROWS``.
         alone: whether the program is also timed without an exchange.
         warm_up: the fewest steps before the first block.
+        sleep: seconds of forward and backward, if each rank has a core.
     """
 
     title: str
@@ -80,6 +83,7 @@ class Row(NamedTuple):
     horovods: tuple[str, ...] = (HOROVOD,)
     alone: bool = True
     warm_up: int = 0
+    sleep: float = SLEEP
 
     @property
     def slowed(self) -> int:
@@ -148,4 +152,17 @@ BITS_ROWS = {
 }
 """The normalized all-reduces, paired with the plain one in 4 bits."""
 
-EVERY_ROW = ROWS | ALL_REDUCE_ROWS | DRIFT_ROWS | BITS_ROWS
+OVERLAP_ROWS = {
+    f"overlap-{1000 * sleep:.0f}": Row(
+        f"{1000 * sleep:,.0f} ms of computation",
+        hosts=2,
+        gigabits=10,
+        entrants=(*PLAIN, GOSSIPGRAD),
+        warm_up=8,
+        sleep=sleep,
+    )
+    for sleep in (SLEEP, 1.0)
+}
+"""Delayed gossip whose transfer is shorter than the computation, beside no exchange at all."""
+
+EVERY_ROW = ROWS | ALL_REDUCE_ROWS | DRIFT_ROWS | BITS_ROWS | OVERLAP_ROWS

@@ -18,6 +18,7 @@ from benchmarks.real_size.rows import (
     HOROVOD,
     HOROVOD_32,
     NORMALIZED_4,
+    OVERLAP_ROWS,
 )
 from benchmarks.real_size.shapes import NOISE, resnet_50
 from gossip_hvd.methods.drift_correction import PERIODS
@@ -62,6 +63,13 @@ def test_the_normalized_all_reduces_are_compared_with_the_plain_4_bits():
     row = {name: [{"step": seconds}] * 2 for name, seconds in times.items()}
     last = comparison.bits_table([{"row": "bits-0.25", **row}]).splitlines()[-1]
     assert last == "| 2 hosts, 250 Mbit/s | 600 ±0 | **0.80 ±0.00** | **1.50 ±0.00** |"
+
+
+def test_delayed_gossip_is_compared_with_no_exchange():
+    times = {ALONE: 1.0, HOROVOD: 1.5} | dict.fromkeys(OVERLAP_ROWS["overlap-1000"].entrants, 1.04)
+    row = {name: [{"step": seconds}] * 2 for name, seconds in times.items()}
+    last = comparison.overlap_table([{"row": "overlap-1000", **row}]).splitlines()[-1]
+    assert last.endswith("| 1000 ±0 | 1.50 ±0.00 | 1.04 ±0.00 | 1.04 ±0.00 | 1.04 ±0.00 |")
 
 
 def test_auto_is_compared_with_the_script_the_faster_horovod_and_our_best_all_reduce():
