@@ -10,9 +10,11 @@ import numpy as np
 from benchmarks.headline.entrants import (
     ALL_ALONE,
     ALL_OURS,
+    ALL_TUNED,
     ENTRANTS,
     LORA_ALONE,
     LORA_OURS,
+    LORA_TUNED,
 )
 from benchmarks.headline.runs import (
     GAUGE_LIMIT,
@@ -113,12 +115,17 @@ def headline() -> str:
     """Return README's sentences."""
     runs = read_runs(RUNS)
     lora, whole = (counted_pairs(runs, one) for one in QUOTED)
+    tuned = sorted(
+        fmean(pair.run["seconds"] for pair in pairs)
+        / fmean(run["seconds"] for run in counted_runs(runs, name))
+        for pairs, name in ((lora, LORA_TUNED), (whole, ALL_TUNED))
+    )
     return (
         f"Two simulated machines with {TASKS[FINE_TUNING].megabits} Mbit/s and {ROUND_TRIP} ms "
-        f"between them fine-tune distilgpt2, which has {whole[0].run['weights'] / 1e6:.0f} million "
-        f"weights, **faster than one machine: {speedup(lora):.2f} times with LoRA, and "
-        f"{speedup(whole):.2f} times with all weights** "
-        "([figures and losses](docs/reference/results.md#one-configuration-on-two-hosts)).\n"
+        f"between them fine-tune distilgpt2 **{speedup([*lora, *whole]):.1f} times as fast as one**"
+        " ([figures and losses](docs/reference/results.md#one-configuration-on-two-hosts)). Tune "
+        "the batch size and the learning rate first, since one tuned machine beats this untuned "
+        f"pair {tuned[0]:.1f} to {tuned[1]:.1f} times.\n"
     )
 
 

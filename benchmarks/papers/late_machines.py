@@ -50,14 +50,11 @@ class Row(NamedTuple):
         return [finals(runs, self.cases(name), figure) for name in (BASELINE, self.entrant)]
 
 
-PUNCTUAL, STALLING = Row(DEFAULT, "none"), Row(AUTO_METHOD, "pauses")
-"""The rows that README quotes."""
-
 ROWS = (
-    PUNCTUAL,
-    PUNCTUAL._replace(nodes=2),  # Each has a core, as in a real job.
+    Row(DEFAULT, "none"),
+    Row(DEFAULT, "none", nodes=2),  # Each has a core, as in a real job.
     Row(AUTO_METHOD, "jitter"),
-    STALLING,
+    Row(AUTO_METHOD, "pauses"),
 )
 
 

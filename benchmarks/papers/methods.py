@@ -47,17 +47,6 @@ def report(runs: Runs) -> str:
     return markdown(["", "whole run, s", "speed-up", "final accuracy, %"], rows)
 
 
-def sentence(runs: Runs) -> str:
-    """Return README's sentence."""
-    papers = "Crossover-SGD", "Gossip-PGA", "Gossip-AGA", "GossipGraD"
-    speed_ups = [speed_up(runs, name) for name in papers]
-    return (
-        "[When all send float32](docs/reference/results.md#the-papers-methods-against-horovod), "
-        "the papers' methods with their defaults train a tiny ResNet "
-        f"{min(speed_ups):.1f} to {max(speed_ups):.1f} times as fast as Horovod with the ring.\n"
-    )
-
-
 def plot(runs: Runs) -> None:
     """Draw the mean accuracy against seconds, for the entrants in float32 with a rank a host."""
     names = [name for name, one in METHODS.items() if "Horovod" in (name, one.baseline)]
@@ -75,7 +64,4 @@ def plot(runs: Runs) -> None:
         axes.legend(frameon=False, fontsize=10, loc="lower right")
 
 
-TABLES: Tables = {
-    "papers": lambda: report(read_runs()),
-    "papers_sentence": lambda: sentence(read_runs()),
-}
+TABLES: Tables = {"papers": lambda: report(read_runs())}

@@ -1,47 +1,45 @@
-"""README's speed-ups of whole runs, from the stored runs of the comparisons."""
+"""README's three figures, from the stored runs of the comparisons."""
 
 from __future__ import annotations
 
 from statistics import fmean, median
 
-from benchmarks.kinds.cases import LONG, SAVED, stored_kinds
+from benchmarks.kinds.cases import SAVED, stored_kinds
 from benchmarks.kinds.seconds import speed_up
+from benchmarks.papers import methods
 from benchmarks.papers.cases import read_runs
-from benchmarks.papers.late_machines import PUNCTUAL, STALLING
+from benchmarks.race.saving import load
+from benchmarks.real_size.comparison import STEM, speed_ups_over_best
+from benchmarks.real_size.rows import AUTO_METHOD
 from tools.tables import Tables, markdown
 
 RESULTS = "docs/reference/results.md"
 
 
-def _accuracy(points_lost: float) -> str:
-    if not round(points_lost, 1):
-        return "equal accuracy"
-    return f"accuracy {abs(points_lost):.1f} points {'lower' if points_lost >= 0 else 'higher'}"
-
-
 def table() -> str:
-    """Return a row for a slow link, for a fast one, and for machines that stall."""
-    runs, kinds = read_runs(), read_runs(SAVED)
-    slow = [speed_up(kinds, kind) for kind in stored_kinds(kinds)]
+    """Return a row for the default on a slow link and on a fast one, and one for gossip."""
+    kinds = read_runs(SAVED)
+    slow = median(speed_up(kinds, kind) for kind in stored_kinds(kinds))
+    (fast,) = (row for row in load(STEM)["rows"] if row["row"] == "two-10")
     rows = [
         [
-            f"[slow link]({RESULTS}#kinds-of-job), only the import",
-            f"**{median(slow):.1f}**",
-            f"8 hosts, {LONG:,} steps, Horovod in fp16; the median of {len(slow)} kinds of job, "
-            f"which range from {min(slow):.1f} to {max(slow):.1f}; summed from timed steps",
+            f"[The default on a slow link]({RESULTS}#kinds-of-job), the median of small models",
+            "Horovod in fp16",
+            f"**{slow:.1f}**",
         ],
         [
-            f"[fast link]({RESULTS}#late-machines), only the import",
-            f"**{fmean(PUNCTUAL.speed_ups(runs)):.2f}**",
-            f"16 nodes that share two cores; {_accuracy(fmean(PUNCTUAL.points_lost(runs)))}",
+            f"[The default at 10 Gbit/s]({RESULTS}#a-model-of-real-size), a step of ResNet-50",
+            "Horovod in fp16",
+            f"**{fmean(speed_ups_over_best(fast, AUTO_METHOD)):.2f}**",
         ],
         [
-            f'[machines that stall]({RESULTS}#late-machines), `method="auto"`',
-            f"**{fmean(STALLING.speed_ups(runs)):.1f}**",
-            f"the same job; {_accuracy(fmean(STALLING.points_lost(runs)))}",
+            f"[Crossover-SGD on a slow link]({RESULTS}#the-papers-methods-against-horovod), "
+            "a small ResNet",
+            "Horovod, both in float32",
+            f"**{methods.speed_up(read_runs(), 'Crossover-SGD'):.1f}**",
         ],
     ]
-    return markdown(["whole runs", "times as fast as Horovod", "tiny models that sleep"], rows)
+    return markdown(["on simulated hosts", "against", "times as fast"], rows)
 
 
 TABLES: Tables = {"summary": table}

@@ -15,7 +15,7 @@ import argparse
 from collections import ChainMap
 from collections.abc import Mapping
 
-from benchmarks.studies import drift_correction, lr_correction, page
+from benchmarks.studies import drift_correction, lr_correction, page, tables
 from benchmarks.studies.accurate import ACCURATE, ACCURATE_BATCHES, ACCURATE_TEXT, OUTER, PRETRAINED
 from benchmarks.studies.adamw import (
     ACCURATE_ADAMW,
@@ -102,7 +102,7 @@ def main() -> None:
     results = {name: Results(FOLDER / f"{name}.json") for name in STUDIES}
     if given.command == "page":
         page.write(STUDIES, results)
-        for path, text in outdated({**lr_correction.TABLES, **drift_correction.TABLES}).items():
+        for path, text in outdated(tables.TABLES).items():
             path.write_text(text, encoding="utf-8")
     for name in given.studies or STUDIES:
         study, found = STUDIES[name], results[name]

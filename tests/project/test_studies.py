@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from benchmarks.studies import drift_correction, lr_correction, page
+from benchmarks.studies import lr_correction, page, tables
 from benchmarks.studies.__main__ import STUDIES
 from benchmarks.studies.claims import Interval, student
 from benchmarks.studies.contraction import GRAPHS, Contraction
@@ -168,9 +168,9 @@ def test_the_page_shows_the_current_results() -> None:
     assert page.PAGE.read_text() == page.text(STUDIES, results)
 
 
-def test_results_shows_the_stored_runs_of_lr_correction() -> None:
+def test_results_shows_the_stored_runs_of_the_studies() -> None:
     """If this fails, run ``python -m benchmarks.studies page``."""
-    assert not outdated({**lr_correction.TABLES, **drift_correction.TABLES})
+    assert not outdated(tables.TABLES)
 
 
 def test_the_study_of_lr_correction_tunes_the_rate_and_interpolates_the_steps() -> None:
