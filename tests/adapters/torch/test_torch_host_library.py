@@ -36,8 +36,7 @@ from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.groups.default_group import init_process_group
 from gossip_hvd.torch.core.reduction import host_library, host_operations
 from gossip_hvd.torch.core.reduction.host_library import HostWait
-from gossip_hvd.torch.core.reduction.reducers import Reducers
-from gossip_hvd.torch.core.reduction.scatter import put_slices
+from gossip_hvd.torch.core.reduction.scatter import SlicedTensors, put_slices
 
 pytestmark = pytest.mark.large_model
 
@@ -258,7 +257,7 @@ def test_a_reduce_scatter_gives_the_bits_of_the_nodes_all_reduce(me: Rank) -> No
             is_aside = any(call.args[-1] for call in put.call_args_list)
             assert is_aside == (me.node == 0 and not isinstance(device, nullcontext))
             assert sizes == [16 * 16 * 9] * 4 * 6 * (me.node == 0)
-            with mock.patch.object(Reducers, "scattered", return_value=set()):
+            with mock.patch.object(SlicedTensors, "names", return_value=set()):
                 assert torch.equal(found, train(**options))
             assert not sizes
         assert len(set(me.gather(found.numpy().tobytes()))) == 1
