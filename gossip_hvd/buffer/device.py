@@ -22,7 +22,7 @@ BATCH = 1 << 24
 """The most values in a batch, unless it is one larger chunk. This bounds the scratch memory."""
 
 WIDE = 2
-"""So many times larger are the batches of passes over the whole model, which need less of it."""
+"""So many times larger are the batches of passes that need less of it, or on a GPU with room."""
 
 Item = TypeVar("Item", bound=Hashable)
 
@@ -204,16 +204,20 @@ class Device(ABC):
         """Start to copy the weights at these places of each field; the result waits for them."""
 
     @abstractmethod
-    def store(self, slot: str, chunks: Chunks, values: Sequence[Array]) -> None:
+    def store(self, slot: str, chunks: Chunks, values: Sequence[Array]) -> Event:
         """Copy values from the host to x."""
 
     @abstractmethod
-    def assign(self, slot: str, chunks: Chunks, values: Callable[[], Any]) -> None:
+    def assign(self, slot: str, chunks: Chunks, values: Callable[[], Any]) -> Event:
         """Replace x by the flat tensor that ``values`` computes."""
 
     @abstractmethod
+    def scale(self, slot: str, chunks: Chunks, factor: float) -> None:
+        """Multiply x by a factor that is rounded to its dtype; only in the program's thread."""
+
+    @abstractmethod
     def can_mix(self, dtype: str) -> bool:
-        """Return whether ``mix``, ``difference`` and ``add`` work, with the bits of the host."""
+        """Return whether the calls from ``mix`` to ``mean`` work, with the bits of the host."""
 
     @abstractmethod
     def mix(self, slot: str, chunks: Chunks, sent: Sent, terms: Terms, *, predicted: bool) -> Event:
@@ -228,8 +232,29 @@ class Device(ABC):
         """Compute ``Σⱼ wⱼ (rⱼ − sent)`` beside the program; return it and a verdict."""
 
     @abstractmethod
-    def add(self, slot: str, chunks: Chunks, change: Any, row: int = 1) -> Event:
-        """Add a complete change to x, with a verdict on x; see ``read_rows`` for ``row``."""
+    def add(
+        self, slot: str, chunks: Chunks, change: Any, row: int = 1, least: Array | None = None
+    ) -> Event:
+        """Add a complete change to x, with a verdict on x; see ``read_rows`` for ``row``.
+
+        ``least`` has a float32 for each row of a relative codec, to which smaller results rise.
+        """
+
+    @abstractmethod
+    def extend_step(
+        self, slot: str, chunks: Chunks, sent: Sent, factor: float, row: int = 1
+    ) -> None:
+        """Compute ``x ← x + factor · (x − sent)``; see ``read_rows`` for ``row``."""
+
+    @abstractmethod
+    def mean(
+        self,
+        slot: str,
+        chunks: Chunks,
+        received: Sequence[Sequence[Array]],
+        masses: Sequence[float],
+    ) -> Event:
+        """Replace x by ``mixing.mean`` of x and what each chunk has received, with a verdict."""
 
     @abstractmethod
     def quantizer(self, codec: Any, dtype: str) -> Any:

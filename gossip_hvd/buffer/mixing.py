@@ -225,6 +225,13 @@ def add(now: Array, change: Array, out: Array) -> None:
         out[part] = np.add(mine, change[part], out=mine)
 
 
+def extend_step(now: Array, sent: Array, factor: float) -> None:
+    """``now ← now + factor · (now − sent)``; the product is rounded to the dtype of ``now``."""
+    if factor and sent is not now:
+        wide = accumulator(now.dtype)
+        now += (wide.type(factor) * minus(now, sent, wide)).astype(now.dtype)
+
+
 def minus(one: Array, other: Array, dtype: DTypeLike) -> Array:
     """``one − other`` as a new array of this dtype, and 0 for equal infinities."""
     out = one.astype(dtype)

@@ -4,8 +4,8 @@ Other code asks what a method declares, never its name or class: ``needs`` says 
 exchanges, ``Stage.codec`` how a mean is quantized, ``when`` and ``overlaps`` when its round is
 applied, and ``standard_mixing`` whether the engine's own loops, the GPU and overlap with backward
 apply. For examples of the optional functions see Gossip-AGA (``note``, ``observe``, ``finish``),
-CECA (``arrays``, ``begin``, ``message``), SGP (``before_step``, ``after_step``), DecentLaM
-(``when``) and the sparse recipe (``tunes``).
+CECA (``arrays``, ``begin``, ``message``), SGP (``before_step``, ``after_step``,
+``mixing_factors``), DecentLaM (``when``) and the sparse recipe (``tunes``).
 """
 
 from __future__ import annotations

@@ -40,7 +40,7 @@ from functools import cached_property
 from statistics import fmean
 from typing import Any, ClassVar, Literal, NamedTuple, TypeVar
 
-from gossip_hvd.buffer.mixing import Array, combine, mean
+from gossip_hvd.buffer.mixing import Array, combine, extend_step, mean
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import MOMENTUM, VARIANCE, Round, Stage
@@ -206,6 +206,19 @@ class Arrival:
         return [len(shares) * shares[node] for node in (me, *self.peers)]
 
 
+class MixingFactors(NamedTuple):
+    """How much the values of an ``Arrival`` count.
+
+    Attributes:
+        weights: under the rule ``"mix"``, wⱼ of each peer. In an exact mean, the factors of this
+            node's values and then of each peer's, whose sum is the number of nodes.
+        step: c; before x is mixed it becomes x + c (x − sent).
+    """
+
+    weights: Sequence[float]
+    step: float = 0.0
+
+
 class StepFactors(NamedTuple):
     """How the engine changes the optimizer's move Δ in a step; see ``engine/weights/lead.py``.
 
@@ -236,7 +249,11 @@ class Method:
         name: the name by which users choose the method.
         standard_mixing: whether it sends the values themselves, and mixes them as ``apply`` does
             here. Then the engine uses its own loops, also on a GPU and during backward. It is False
-            in a subclass that overrides ``message`` or ``apply``, unless that declares it again.
+            in a subclass that overrides ``message``, ``apply`` or ``mixing_factors``, unless that
+            declares it again.
+        weighs_by_mass: whether it differs from that only as push-sum does: by ``mixing_factors``,
+            and by hooks that multiply the weights by ``mass`` for the local step. Then a GPU does
+            this arithmetic. It is False in a subclass with its own ``message``, ``apply`` or hooks.
 
     Example:
         >>> from gossip_hvd.methods import Crossover, Method
@@ -247,6 +264,7 @@ class Method:
 
     name: ClassVar[str] = ""
     standard_mixing: ClassVar[bool] = True
+    weighs_by_mass: ClassVar[bool] = False
     _needs_cover_mixing: ClassVar[bool] = True
     _needs_cover_plan: ClassVar[bool] = True
 
@@ -257,10 +275,14 @@ class Method:
         def depth(*names: str) -> int:
             return next(i for i, one in enumerate(cls.__mro__) if vars(one).keys() & names)
 
-        cls._needs_cover_mixing = depth("needs") <= depth("apply", "message")
+        cls._needs_cover_mixing = depth("needs") <= depth("apply", "message", "mixing_factors")
         cls._needs_cover_plan = depth("needs") <= depth("plan")
-        if depth("standard_mixing") > depth("apply", "message", "delegate"):
+        arithmetic = "apply", "message", "delegate"
+        if depth("standard_mixing") > depth(*arithmetic, "mixing_factors"):
             cls.standard_mixing = False
+        hooks = "begin", "before_step", "after_step", "end_step"
+        if depth("weighs_by_mass") > depth(*arithmetic, *hooks):
+            cls.weighs_by_mass = False
 
     @property
     def needs(self) -> Needs:
@@ -430,7 +452,11 @@ class Method:
         The rules ``"mean"`` and ``"copy"`` belong to exact averages. The user may request one at
         any time, so every method gets them.
         """
-        RULES[arrival.stage.rule](arrival, slots[arrival.slot])
+        RULES[arrival.stage.rule](arrival, slots[arrival.slot], self.mixing_factors(state, arrival))
+
+    def mixing_factors(self, state: State, arrival: Arrival) -> MixingFactors:
+        """The factors with which ``apply`` mixes or averages; they may not depend on the values."""
+        return MixingFactors(arrival.masses if arrival.stage.rule == "mean" else arrival.weights)
 
     def finish(
         self, state: State, done: Round, own_note: Array, notes: Mapping[int, Array]
@@ -490,19 +516,20 @@ def _plain(value: Any) -> Any:
     return f"{value.__module__}.{value.__qualname__}" if callable(value) else repr(value)
 
 
-def _mix(arrival: Arrival, now: Array) -> None:
+def _mix(arrival: Arrival, now: Array, factors: MixingFactors) -> None:
     """X ← W X, this node's row."""
-    combine(now, arrival.sent, arrival.received, arrival.weights, out=now)
+    extend_step(now, arrival.sent, factors.step)
+    combine(now, arrival.sent, arrival.received, factors.weights, out=now)
 
 
-def _mean(arrival: Arrival, now: Array) -> None:
+def _mean(arrival: Arrival, now: Array, factors: MixingFactors) -> None:
     """The exact mean of this node's values and all received, summed in double precision."""
-    mean([now, *arrival.received], now, arrival.masses)
+    mean([now, *arrival.received], now, factors.weights)
 
 
-def _copy(arrival: Arrival, now: Array) -> None:
+def _copy(arrival: Arrival, now: Array, _: MixingFactors) -> None:
     """The peer's values replace this node's."""
     now[...] = arrival.received[0]
 
 
-RULES: dict[str, Callable[[Arrival, Array], None]] = {"mix": _mix, "mean": _mean, "copy": _copy}
+RULES = {"mix": _mix, "mean": _mean, "copy": _copy}

@@ -6,7 +6,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from gossip_hvd.buffer.mixing import Array
-from gossip_hvd.methods.contract import Arrival, Context, Method, Moment, Slots, State
+from gossip_hvd.methods.contract import (
+    Arrival,
+    Context,
+    Method,
+    MixingFactors,
+    Moment,
+    Slots,
+    State,
+)
 from gossip_hvd.methods.plan import Round
 
 
@@ -75,6 +83,10 @@ class Delegating(Method):
     def apply(self, state: State, arrival: Arrival, slots: Slots) -> None:
         method, inner, local = self._at(state, arrival.number)
         method.apply(inner, replace(arrival, number=local), slots)
+
+    def mixing_factors(self, state: State, arrival: Arrival) -> MixingFactors:
+        method, inner, local = self._at(state, arrival.number)
+        return method.mixing_factors(inner, replace(arrival, number=local))
 
     def finish(
         self, state: State, done: Round, own_note: Array, notes: Mapping[int, Array]

@@ -82,6 +82,10 @@ class Over(Delegating):
     def standard_mixing(self) -> bool:  # type: ignore[override]
         return self.inner.standard_mixing
 
+    @property
+    def weighs_by_mass(self) -> bool:  # type: ignore[override]
+        return self.inner.weighs_by_mass
+
     def delegate(self, number: int) -> tuple[Method, int]:
         return self.inner, number
 

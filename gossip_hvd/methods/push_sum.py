@@ -40,8 +40,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
-from gossip_hvd.buffer.mixing import Array, accumulator, combine, mean, minus
-from gossip_hvd.methods.contract import Arrival, Context, Slots, State
+from gossip_hvd.buffer.mixing import Array
+from gossip_hvd.methods.contract import Arrival, Context, MixingFactors, Slots, State
 from gossip_hvd.methods.gossip import OverGraph, mixing_round
 from gossip_hvd.methods.needs import Needs
 from gossip_hvd.methods.plan import WEIGHTS, Round
@@ -88,6 +88,7 @@ class SGP(OverGraph):
     """
 
     name: ClassVar[str] = "sgp"
+    weighs_by_mass: ClassVar[bool] = True
 
     topology: str | Topology = "directed_exponential"
 
@@ -118,18 +119,22 @@ class SGP(OverGraph):
         """The mass."""
         return (_mass(state),)
 
-    def apply(self, state: State, arrival: Arrival, slots: Slots) -> None:
-        """The equation for z⁺; in an exact average, each node counts with its mass."""
-        now, mass, rule = slots[arrival.slot], float(arrival.own_note[0]), arrival.stage.rule
+    def mixing_factors(self, state: State, arrival: Arrival) -> MixingFactors:
+        """The equation for z⁺; steps since the send count with the mass they were made with.
+
+        In an exact average, each node counts with its mass.
+        """
+        if arrival.stage.rule not in ("mix", "mean"):
+            return super().mixing_factors(state, arrival)
+        mass = float(arrival.own_note[0])
         masses = [float(arrival.notes[peer][0]) for peer in arrival.peers]
-        if rule == "mean":  # Σ w_j z_j / n, as Σ w_j = n
+        if arrival.stage.rule == "mean":  # Σ w_j z_j / n, as Σ w_j = n
             pairs = zip((mass, *masses), arrival.masses, strict=True)
-            mean([now, *arrival.received], now, [w * factor for w, factor in pairs])
-        elif rule == "mix":
-            sends = {t.peer: t.weight for t in arrival.stage.sends if t.unit == arrival.unit}
-            _push(arrival, now, mass, masses, sends.values())
-        else:
-            super().apply(state, arrival, slots)
+            return MixingFactors([w * factor for w, factor in pairs])
+        sends = {t.peer: t.weight for t in arrival.stage.sends if t.unit == arrival.unit}
+        came = [given(p, m) for p, m in zip(arrival.weights, masses, strict=True)]
+        after = _kept(mass, sends.values()) + sum(came)
+        return MixingFactors([share / after for share in came], mass / after - 1.0)
 
     def finish(
         self, state: State, done: Round, own_note: Array, notes: Mapping[int, Array]
@@ -161,19 +166,6 @@ def _mass(state: State) -> float:
 def _kept(mass: float, weights: Iterable[float]) -> float:
     """What is left of a mass when shares with these weights have been given; never zero."""
     return mass - sum(given(weight, mass) for weight in weights)
-
-
-def _push(
-    arrival: Arrival, now: Array, mass: float, masses: Sequence[float], sends: Iterable[float]
-) -> None:
-    """The equation's z⁺; steps since the send count with the mass they were made with."""
-    came = [given(p, m) for p, m in zip(arrival.weights, masses, strict=True)]
-    after = _kept(mass, sends) + sum(came)
-    if arrival.sent is not now and after != mass:
-        wide = accumulator(now.dtype)
-        since = minus(now, arrival.sent, wide)
-        now += (wide.type(mass / after - 1.0) * since).astype(now.dtype)
-    combine(now, arrival.sent, arrival.received, [share / after for share in came], out=now)
 
 
 def _scale(parts: Sequence[Slots], factor: float) -> None:

@@ -8,11 +8,16 @@ import pytest
 
 from gossip_hvd.cli import main
 from gossip_hvd.costs import Job, Speeds, predict
-from gossip_hvd.methods import method_of
+from gossip_hvd.methods import SGP, Method, method_of
 from gossip_hvd.tools.costs.speeds import COPYING
 
 NBYTES = 320_000_000
 INSTANT = Speeds(1e15, latency=0.0, mixing=1e15, message=0.0)
+
+
+class Hooked(SGP):
+    def after_step(self, *_: object) -> None:
+        """A hook of its own needs the whole model on the host."""
 
 
 @pytest.mark.parametrize(
@@ -22,11 +27,12 @@ INSTANT = Speeds(1e15, latency=0.0, mixing=1e15, message=0.0)
         ("crossover", "awc", 1, 0.0, 2 * 2**29),
         ("crossover", "atc", 4, 0.5, 2 * 2**27),
         ("crossover", "awc", 4, 0.0, 2 * 2**27),
-        ("sgp", "atc", 1, 6.0, NBYTES + 2**29),
+        ("sgp", "atc", 1, 2.0, 2 * 2**29),
+        (Hooked(), "atc", 1, 6.0, NBYTES + 2**29),
     ],
 )
 def test_a_step_waits_for_copies(
-    method: str, timing: str, ranks: int, copies: float, memory: int
+    method: str | Method, timing: str, ranks: int, copies: float, memory: int
 ) -> None:
     job = Job.of(4, ranks, NBYTES, compute=1.0, pcie=1e10)
     found = predict(method_of(method), job, INSTANT, timing)

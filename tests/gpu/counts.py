@@ -5,7 +5,9 @@
 NODE_SIZE is 0 for machines that meet by address. After OPTION, "+bf16" gives the weights that
 dtype. With "+skip" node 0 skips its third step, and all ranks all-reduce their loss in every step.
 OPTION may name one of
-``PAPERS``. "+backward" and "+delayed" set that timing, and "+int4" that wire. "+cpu" uses no GPU.
+``PAPERS``. "+backward" and "+delayed" set that timing, "+int4" that wire, and "+int8" then that of
+the optimizer's state. With "+mean" the counted step has a global mean, and with "+uneven" the
+masses of SGP differ. "+cpu" uses no GPU.
 "+resnet50" and "+bert" take the tensors of ResNet-50 and BERT-large
 in place of GPT-2, with noise as gradients. "+checks" turns on the occasional checks of the script,
 which sample the counted step. OPTION may also name an all-reduce among which the default chooses;
@@ -55,6 +57,7 @@ from gossip_hvd.anywhere.ddp import torchrun
 from gossip_hvd.anywhere.ddp.torchrun import Ranks
 from gossip_hvd.auto.candidates import ALL_REDUCES
 from gossip_hvd.buffer import device, layout
+from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.engine import progress
 from gossip_hvd.job import batching
 from gossip_hvd.torch import ddp
@@ -68,7 +71,7 @@ from gpu.gpt2 import Gpt2
 from gpu.settings import gossiping
 from gpu.shapes import SHAPES, Noisy
 from gpu.stand_in import LazyStream, a_card
-from gpu.values import OPTIONS
+from gpu.values import OPTIONS, UNEVEN
 
 LIMITS = [
     (device, "BATCH"),
@@ -79,10 +82,9 @@ LIMITS = [
     *((buckets, name) for name in ("SMALLEST_PART", "LARGE_IF_QUANTIZED", "BUCKET")),
 ]
 
-PAPERS = {
-    name: {"method": name}
-    for name in ("crossover", "gossip_pga", "gossip_aga", "gossipgrad", "gossip", "local_sgd")
-}
+NAMES = "crossover", "gossip_pga", "gossip_aga", "gossipgrad", "sgp", "gossip", "local_sgd"
+PAPERS = {name: {"method": name} for name in NAMES}
+PERIODS = {"gossip_pga": "period", "gossip_aga": "initial", "local_sgd": "period"}
 
 PACKAGE = os.path.dirname(gossip_hvd.__file__)
 NO_KERNEL = (
@@ -242,6 +244,28 @@ def await_flights(gossip, *, flushes):
             gossip._model.engine.device.streams.side.flush()
 
 
+def end_queued_work(gossip, *, is_paper):
+    """A sample of the weights is read later, and is to count for the step that has taken it."""
+    if is_paper:
+        with modes():
+            gossip._model.engine.device.streams.compute.flush()
+
+
+def mixing_on_the_host():
+    """For work that is not counted: the same results, much faster than in Triton's interpreter."""
+    return mock.patch.object(DeviceMemory, "can_mix", return_value=False)
+
+
+def numbered(steps, early, memory, widths):
+    """Yields the number of each step; in the first ``early`` the host mixes."""
+    if early:
+        for name in widths:  # A quantizer uploads its constants at its first use.
+            memory.quantizer(WIDTHS[name], memory.layout.fields[0].dtype)
+        with mixing_on_the_host():
+            yield from range(early)
+    yield from range(early, steps)
+
+
 def measure(shrink, node_size, times, option):
     torch.manual_seed(0)
     option, *variants = option.split("+")
@@ -251,12 +275,14 @@ def measure(shrink, node_size, times, option):
     net = (Noisy(*shapes) if shapes else Gpt2(shrink, 1 if skips else 12)).to(dtype)
     model = torch.nn.parallel.DistributedDataParallel(net)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, foreach=True)
-    steps -= option == "gossip_aga"  # Every fourth round is an exact mean.
     named = {name: {"method": row.method} for name, row in ALL_REDUCES.items()}
     how = (named | PAPERS | OPTIONS).get(option, {}) | (
         {"timing": "backward"} if "backward" in variants else {}
     )
-    how |= {"wire_dtype": "int4"} if "int4" in variants else {}
+    widths = [name for name in variants if name in WIDTHS]
+    how |= {"wire_dtype": "+".join(widths)} if widths else {}
+    how |= {"topology": UNEVEN} if "uneven" in variants else {}
+    how |= {PERIODS[option]: steps + ("mean" not in variants)} if option in PERIODS else {}
     how |= {"timing": "delayed"} if "delayed" in variants else {}
     if (option in PAPERS or not how.keys() & {"recipe", "method"}) and shrink > 1:
         how = {**how, "chunk_bytes": (1 << 22) // shrink**2 // times}
@@ -268,7 +294,10 @@ def measure(shrink, node_size, times, option):
     with ExitStack() as stack:
         for patch in patches(gossip._model.engine.ctx.siblings, kept := []):
             stack.enter_context(patch)
-        for step in range(steps):
+        is_paper = option in PAPERS and "cpu" not in variants
+        # A delayed round that the counted step applies is sent in the step before it.
+        early = is_paper * (steps - 1 - ("delayed" in variants))
+        for step in numbered(steps, early, gossip._model.engine.device, widths):
             optimizer.zero_grad()
             loss = model(torch.randint(8, (1, 3), generator=data))
             if step == steps - 1:
@@ -279,6 +308,7 @@ def measure(shrink, node_size, times, option):
                     gossip._model.engine._changes._sample_for_loads()
                 if "nccl" in variants:  # The steps of a trial wait once more, to be timed.
                     gossip._model.tuner._rounds_to_review = 100
+                end_queued_work(gossip, is_paper=is_paper)
                 counts.clear()
                 counting_now.set()
             with modes() if counting_now.is_set() else nullcontext():
@@ -291,6 +321,7 @@ def measure(shrink, node_size, times, option):
             if skips:
                 dist.all_reduce(loss.detach())
         await_flights(gossip, flushes=flushes)
+        end_queued_work(gossip, is_paper=is_paper)
         counting_now.clear()
         most = dict(counts)
     gossip.drain()
@@ -300,7 +331,8 @@ def measure(shrink, node_size, times, option):
     if stages := gossip._model.engine.ctx.all_reducer.stages:
         sizes, owned = [part.nbytes for part in stages._buckets.means], stages._buckets.owned
         facts |= {"messages": sum(sizes), "terms": sum(sizes[i] for i in owned), "kept": sum(kept)}
-    gossip.average_parameters()
+    with mixing_on_the_host():
+        gossip.average_parameters()
     return {**most, **facts}
 
 

@@ -61,7 +61,8 @@ def _run_rows(kernel: Any, rows: int, *given: Any, **how: Any) -> None:
 def gossip_kernels() -> list[Any]:
     from gossip_hvd.torch.core.device import kernels
 
-    return [kernels.mix, kernels.encode, kernels.decode, kernels.difference, kernels.gather]
+    names = "mix", "mean", "encode", "decode", "subtracted", "difference", "gather"
+    return [getattr(kernels, name) for name in names]
 
 
 def _run(

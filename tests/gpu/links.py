@@ -55,6 +55,9 @@ MODELS = {
     "resnet50": Model("ResNet-50", 128, "images"),
 }
 
+NAMED = {name: Contender(name, HOROVOD, name) for name in ("exact", "bits4", "levels5", *PAPERS)}
+DELAYED = [f"{name}-delayed" for name in ("crossover", "gossip_pga", "gossipgrad", "sgp")]
+
 USUAL = {
     "alone": Contender("no exchange"),
     "bf16": Contender("DDP, bf16 hook"),
@@ -63,11 +66,9 @@ USUAL = {
     "fp16": Contender("Horovod, fp16", HOROVOD),
     "default": Contender("default", HOROVOD, "default"),
     "attach": Contender("attach", DDP, "default"),
-}
-CONTENDERS = USUAL | {
-    name: Contender(name, HOROVOD, name) for name in ("exact", "bits4", "levels5", *PAPERS)
-}
-"""Those with a named method run only on request."""
+} | {name: NAMED[name] for name in DELAYED}
+CONTENDERS = USUAL | NAMED
+"""Those that are not usual run only on request."""
 
 SIXTEEN_BITS = ("fp16", "bf16")
 RIVALS = (*SIXTEEN_BITS, "powersgd", "torchft")

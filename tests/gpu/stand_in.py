@@ -260,7 +260,7 @@ def device_runs(*operations: str, of: type = DeviceMemory) -> Iterator[None]:
     """Fail unless each of these methods of a GPU's class is called within it."""
     missing = {*operations}
     if not find_spec("triton"):  # The host then does what gossip's kernels would.
-        missing -= {"mix", "difference", "add", "read_rows"}
+        missing -= {"mix", "difference", "add", "mean", "extend_step", "read_rows"}
 
     def noting(name, method):
         def call(*args, **kwargs):

@@ -9,11 +9,13 @@ from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import nn
 
 from gossip_hvd.job import ranks
+from gossip_hvd.topology import Custom
 from gossip_hvd.torch import ddp
 from gpu.settings import gossiping
 from gpu.stand_in import a_card, offloading
@@ -30,6 +32,15 @@ OPTIONS = {
     "int4": {"timing": "delayed", "wire_dtype": "int4"},
 }
 """The options whose values are checked."""
+
+
+def _uneven_ring(nodes: int, *_: int) -> np.ndarray:
+    """Node 0 gives the next one three quarters of its mass, and all others give half."""
+    given = np.diag([0.75] + [0.5] * (nodes - 1))
+    return np.eye(nodes) - given + np.roll(given, 1, 0)
+
+
+UNEVEN = Custom.from_function(_uneven_ring, "column")
 
 
 class Attach:
@@ -131,7 +142,9 @@ CASES = {
     "sparse, the last node on the CPU": Case(OPTIONS["sparse"], mixed=True),
     "sparse, offloaded, with a skipped step": Case(OPTIONS["sparse"], amp=True, offloads=True),
     "sparse, checkpoint": Case(OPTIONS["sparse"], restarts=True),
-    "sgp, which mixes on the host": Case({"method": "sgp"}, on_host=True),
+    "ceca, which mixes on the host": Case({"method": "ceca"}, on_host=True),
+    "sgp with unequal masses": Case({"method": "sgp", "topology": UNEVEN, "timing": "delayed"}),
+    "gossip_pga": Case({"method": "gossip_pga", "period": 3}),
     "progress by hooks, delayed": Case({"timing": "delayed", "progress": "hooks"}),
     "a side stream": Case(side_stream=True),
     **both_timings("wire of bfloat16", Case({"wire_dtype": "bfloat16"})),

@@ -107,7 +107,6 @@ class ChunkFormat:
         nbytes: on the wire.
         copied: bytes of the copy.
         seen: bytes of the values in it.
-        room: bytes of memory to receive it once, so that what follows is aligned.
         change: bytes of memory for its change; 0 if this has room where the values are received.
         own: the dtype of its values in memory.
         rounded: whether a peer gets other values than those in memory.
@@ -125,7 +124,6 @@ class ChunkFormat:
     nbytes: int = field(init=False)
     copied: int = field(init=False)
     seen: int = field(init=False)
-    room: int = field(init=False)
     change: int = field(init=False)
     own: np.dtype[Any] = field(init=False)
     rounded: bool = field(init=False)
@@ -148,7 +146,6 @@ class ChunkFormat:
         if codec.sparse:  # The message is all that is kept.
             self.seen = self.nbytes
         self.copied = self.nbytes + self.encoded * self.seen
-        self.room = aligned(self.nbytes)
         fits = not self.encoded and self.dtype == self.wide
         self.change = 0 if fits else aligned(self.size * self.wide.itemsize)
 

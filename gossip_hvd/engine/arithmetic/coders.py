@@ -433,9 +433,7 @@ class RelativeCoder(EncodingCoder):
         found, dtype = self._found.setdefault(state, []), state.format.place.dtype
         assert state.outgoing is not None
         _, own = state.format.parts(state.outgoing)
-        if state.slot == VARIANCE:
-            messages = [own, *(data for _, data in state.received)]
-            self._steps[state] = codec.coarsest(messages, rows)
+        self._keep_steps(state)
         for i, (_, peer) in enumerate(state.sources):
             transfer, data = state.received[i]
             distances = self._measured.pop((state, peer))
@@ -450,6 +448,13 @@ class RelativeCoder(EncodingCoder):
             state.received[i] = transfer, codec.for_mixing(values, data, rows, dtype)
         if (subtracted := codec.for_mixing(mine, own, rows, dtype)) is not mine:
             state.subtracted = subtracted
+
+    def _keep_steps(self, state: ChunkState) -> None:
+        """For a second moment, keep each row's largest step in any of the messages."""
+        if state.slot == VARIANCE:
+            _, own = state.format.parts(cast(Bytes, state.outgoing))
+            messages = [own, *(data for _, data in state.received)]
+            self._steps[state] = self._codec(state).coarsest(messages, rows_in(state))
 
     def mix(self, state: ChunkState, x: Scattered, *, renews: bool) -> bool:
         """Decode the one message of a ``fused`` chunk into x; return whether x is finite.

@@ -30,6 +30,7 @@ from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.compression.rows import ROW
 from gossip_hvd.engine.arithmetic.chunks import ChunkState, cut
 from gossip_hvd.engine.arithmetic.coders import EncodingCoder, Outbox, RelativeCoder, rows_in
+from gossip_hvd.methods.contract import MixingFactors
 from gossip_hvd.transport.exchange import Message
 
 
@@ -49,7 +50,7 @@ class BatchCodec(Protocol):
         """On the GPU: copy x̂ of the rows with these indices to the host; None for all."""
 
     def values_in(self, copied: Any, rows: Array | None) -> Array:
-        """Return the values in the result of ``own_rows`` or ``copy_change``, end to end."""
+        """Return the values in the result of ``own_rows`` or ``copy_to_host``, end to end."""
 
     def received(self, messages: Sequence[Bytes]) -> Any:
         """Prepare one peer's message of each chunk."""
@@ -66,8 +67,11 @@ class BatchCodec(Protocol):
     def take_change(self) -> Any:
         """Return that sum as a flat tensor like that of ``encode``."""
 
-    def copy_change(self) -> Any:
-        """On the GPU: copy it to the host instead."""
+    def subtracted(self) -> Any:
+        """On the GPU: return x̂ as that sum has it, likewise."""
+
+    def copy_to_host(self, values: Any) -> Any:
+        """On the GPU: copy one of these two to the host."""
 
     def release(self) -> None:
         """Free the GPU's memory."""
@@ -90,6 +94,7 @@ class QuantizedBatch:
         asked: the chunks, ranks and rows for which values have yet to be sent again.
         copying: how many copies of such rows are under way.
         difference: ends when the change is known.
+        subtracted: has x̂ by then, if the step since it was sent is to be extended.
         applied: whether it has been added.
         detached: whether a receiver is late, so that no answer waits for others.
         on_host: whether the chunks' copies have x̂.
@@ -102,6 +107,7 @@ class QuantizedBatch:
     asked: list[tuple[ChunkState, int, Array]] = field(default_factory=list)
     copying: int = 0
     difference: Event | None = None
+    subtracted: Event | None = None
     applied: bool = False
     detached: bool = False
     on_host: bool = False
@@ -234,18 +240,18 @@ class DeviceCoder(RelativeCoder):
 
     # Mixing ------------------------------------------------------------------------------------
 
-    def prepare(self, batch: QuantizedBatch, state: ChunkState) -> None:
-        """Note that a chunk's messages are complete; after the last, start to compute the change.
+    def start_difference(self, batch: QuantizedBatch, factors: MixingFactors) -> None:
+        """Start to compute the change of a batch whose messages are complete.
 
         From then on a chunk has received only the rows that came in full.
         """
-        batch.incomplete.discard(state)
-        if batch.incomplete or batch.difference is not None:
-            return
         terms, found = [], []
         for one in batch.states:
+            self._keep_steps(one)
             one.received = []
-        for i in range(len(state.sources)):
+        if factors.step:
+            batch.subtracted = self._device.aside(batch.codec.subtracted)
+        for i, weight in enumerate(factors.weights):
             measured, again = [], [np.empty(0, np.float32)]
             for one in batch.states:
                 transfer, peer = one.sources[i]
@@ -255,7 +261,7 @@ class DeviceCoder(RelativeCoder):
                     one.received.append((transfer, again[-1]))
             found.append(np.concatenate(measured))
             rows = np.flatnonzero(np.isinf(found[-1]))
-            terms.append((state.sources[i][0].weight, rows, np.concatenate(again)))
+            terms.append((weight, rows, np.concatenate(again)))
         batch.received = []
         event = self._device.aside(partial(batch.codec.difference, terms))
         batch.difference = event.then(partial(self._keep_distances, batch, found))
@@ -268,11 +274,22 @@ class DeviceCoder(RelativeCoder):
         for state, first in batch.first_rows.items():
             self._found[state] = [one[first : first + rows_in(state).count] for one in found]
 
+    def take_steps(self, batch: QuantizedBatch) -> Array | None:
+        """Return for each row the least value of a variance; None for other slots."""
+        steps = [self._steps.pop(state) for state in batch.states if state in self._steps]
+        return np.concatenate(steps) if steps else None
+
     def copy_changes(self, batch: QuantizedBatch) -> None:
-        """Give each chunk its change on the host, and wait."""
-        copied = self._device.aside(batch.codec.copy_change).wait()
-        for state, change in zip(batch.states, _of_chunks(batch, copied), strict=True):
+        """Give each chunk its change on the host, and what is subtracted if needed; and wait."""
+
+        def on_host(values: Callable[[], Any]) -> Iterator[tuple[ChunkState, Array]]:
+            copied = self._device.aside(lambda: batch.codec.copy_to_host(values())).wait()
+            return zip(batch.states, _of_chunks(batch, copied), strict=True)
+
+        for state, change in on_host(batch.codec.take_change) if batch.states[0].sources else ():
             state.change = change
+        for state, sent in on_host(batch.subtracted.take) if batch.subtracted else ():
+            state.subtracted = sent
 
     def applied(self, batch: QuantizedBatch) -> None:
         """Note that a batch has been mixed, or is ignored."""

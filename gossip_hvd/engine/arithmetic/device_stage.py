@@ -4,6 +4,7 @@
     backward   fetch ŷ ─► send, receive r                           during backward; mix in the step
     delayed    fetch a snapshot ─► send, receive r ─► difference    during the next step; add in it
     quantized  encode ─► send, receive ─► decode ─► difference      the same times; add in the step
+    exact mean fetch x ─► send, receive r ─► mean ─► fetch ─► send, receive ─► store
     sparse     select, encode ─► send, receive ─► decode, apply     only messages leave the GPU
 
 The GPU keeps ŷ, a snapshot or rounded values until they are mixed, so that only messages cross
@@ -27,10 +28,10 @@ from typing import Any, cast
 
 import numpy as np
 
-from gossip_hvd.buffer.device import Collector, Device, Event, Sent, Terms, batches
+from gossip_hvd.buffer.device import WIDE, Collector, Device, Event, Sent, Terms, batches
 from gossip_hvd.buffer.layout import Chunk
 from gossip_hvd.buffer.memory import Bytes
-from gossip_hvd.buffer.mixing import Array, dtype_of
+from gossip_hvd.buffer.mixing import Array, dtype_of, extend_step
 from gossip_hvd.buffer.turns import BLOCK
 from gossip_hvd.compression.rows import ROW
 from gossip_hvd.engine.arithmetic.applying import (
@@ -44,7 +45,7 @@ from gossip_hvd.engine.arithmetic.chunks import ChunkState, Key, Kind
 from gossip_hvd.engine.arithmetic.coders import DIVERGED, Coder, Outbox, SparseCoder, diverged
 from gossip_hvd.engine.arithmetic.device_coder import DeviceCoder, QuantizedBatch
 from gossip_hvd.engine.flights.backward import DeviceSource
-from gossip_hvd.methods.contract import Method, Slots
+from gossip_hvd.methods.contract import Method, MixingFactors, Slots
 from gossip_hvd.methods.drift_correction import AHEAD, learn_step, send_ahead
 from gossip_hvd.methods.plan import DELAYED, VARIANCE, WEIGHTS, Stage
 from gossip_hvd.profiling import MIX, in_range
@@ -58,7 +59,7 @@ Batch = list[ChunkState]
 def runs_on_device(method: Method) -> bool:
     """Return whether a method's usual step works without a copy of the model on the host."""
     plain = not method.hooks and (method.linear or method.standard_mixing)
-    return plain or bool(method.needs.shared)
+    return plain or method.weighs_by_mass or bool(method.needs.shared)
 
 
 class DeviceStage(ChunkApplier):
@@ -79,31 +80,40 @@ class DeviceStage(ChunkApplier):
         super().__init__(spec := outbox.spec, stage, coders, notes)
         self._outbox, self._device = outbox, cast(Device, self._values.device)
         self.messages: dict[Key, Bytes] = {}
-        linear = self.plain or (spec.method.linear and stage.rule == "mix")
-        # A second stage would take the first one's buffers while the GPU still reads them.
-        self._linear = linear and len(spec.plan.stages) == 1
+        is_linear = spec.method.linear and stage.rule == "mix"
+        self._has_kernels = spec.standard or spec.method.weighs_by_mass or is_linear
         self._order = {state: i for i, state in enumerate(states)}
-        self._batches = [*_batches([*filter(self._applies, states)])]
-        self._keeping, self._quantized = self._kept_on_device()
+        applied = [*filter(self._applies, states)]
+        self._keeping, self._quantized = self._kept_on_device(applied)
+        self._batches = [*self._in_batches(applied)]
         self._kept: dict[ChunkState, Any] = {}
         self._coder = DeviceCoder(outbox)
         if self._quantized:
             coders["relative"] = self._coder
-        others = [batch for batch in self._batches if batch[0] not in self._quantized]
+        # A variance that the host has decoded is also raised to its rounding there.
+        others = [
+            batch
+            for batch in self._batches
+            if batch[0] not in self._quantized
+            and not (batch[0].slot == VARIANCE and batch[0].format.encoded)
+        ]
         self._prepared, self._complete = Collector(others), Collector(others)
         self._due: deque[Batch] = deque()
         self._differences: dict[Key, Event] = {}
+        self._reading: deque[Event] = deque()
 
-    def _kept_on_device(self) -> tuple[set[ChunkState], set[ChunkState]]:
+    def _kept_on_device(self, states: Batch) -> tuple[set[ChunkState], set[ChunkState]]:
         """Return the chunks whose sent floats the GPU keeps, and those that it quantizes.
 
         It needs room for all of a kind; the quantized ones have priority.
         """
-        states, flights = [s for batch in self._batches for s in batch], len(self._spec.ctx.buffers)
+        flights = len(self._spec.ctx.buffers)
         floats = [s for s in states if s.format.kind == "array" and self._has_copy(s)]
         coded = [s for s in states if s.format.kind == "relative"]
-        needed = flights * sum((1 + len(s.sources)) * s.format.seen for s in coded)
-        more, reserve = flights * sum(s.format.seen for s in floats), self._values.reserve_on_device
+        own = 1 + self._spec.method.weighs_by_mass  # ``extend_step`` needs them beside the change.
+        needed = flights * sum((own + len(s.sources)) * s.format.seen for s in coded)
+        more = flights * own * sum(s.format.seen for s in floats)
+        reserve = self._values.reserve_on_device
         keeps = bool(floats) and reserve(needed + more)
         if not (keeps or (coded and reserve(needed))):
             return set(), set()
@@ -118,8 +128,8 @@ class DeviceStage(ChunkApplier):
 
     @property
     def busy(self) -> bool:
-        """Whether messages wait for the GPU, other than those that it is fetching."""
-        return self._coder.busy
+        """Whether messages or the next stage wait for the GPU, other than for a fetch."""
+        return self._coder.busy or bool(self._reading)
 
     def decoded(self) -> Iterator[ChunkState]:
         """Yield a chunk for each of its messages that the GPU has read since the last call."""
@@ -135,12 +145,12 @@ class DeviceStage(ChunkApplier):
         if stage.sparse:
             on_host = stage is not self._spec.plan.stages[0]
         else:
-            custom = bool(stage.codec_name) or (stage.rule == "mix" and not self._linear)
+            custom = bool(stage.codec_name) or (stage.rule == "mix" and not self._has_kernels)
             on_host = custom or (self._deferred and source is None)
         if on_host or box.before:
             yield states, None
             return
-        for batch in _batches(states):
+        for batch in self._in_batches(states):
             ordered = sorted(batch, key=self._order.__getitem__)  # as in the buffer: few copies
             event = self._select(ordered) if stage.sparse else self._copy(ordered, source)
             for state in batch:
@@ -211,31 +221,26 @@ class DeviceStage(ChunkApplier):
 
     def prepare(self, chunk: ChunkState) -> None:
         """Begin to compute the change of a chunk whose messages are complete."""
+        spec = self._spec
         if quantized := self._coder.batch_of(chunk):
-            self._coder.prepare(quantized, chunk)
-        elif chunk not in self._prepared:
-            super().prepare(chunk)
-        elif chunk.room is not None:
+            quantized.incomplete.discard(chunk)
+            if not quantized.incomplete and quantized.difference is None:
+                self._coder.start_difference(quantized, self._factors(chunk))
+        # The changes of rounded values would take one more shard of a sharded model.
+        elif chunk in self._prepared and not (spec.ctx.sharded and spec.ctx.wire_dtype):
             self._read(chunk)
-            if self._spec.timing == DELAYED and (batch := self._prepared.add(chunk)):
+            if spec.timing == DELAYED and (batch := self._prepared.add(chunk)):
                 self._start_difference(batch)
-
-    def apply(self, chunk: ChunkState) -> None:
-        """Apply one chunk on the host; a mean replaces the values, so these are not read."""
-        if self._stage.rule == "copy" and self._spec.standard:
-            place, ((_, mean),) = chunk.format.place, self._read(chunk)
-            self._values.memory.write(chunk.slot, place.start, place.stop, mean.view(np.uint8))
-        else:
-            super().apply(chunk)
 
     def _add_change(self, chunk: ChunkState, now: Array, change: Array, copy: Array | None) -> bool:
         """Leave the copy alone, since the GPU computes what the next round sends."""
+        extend_step(now, cast(Array, chunk.sent), self._factors(chunk).step)
         return super()._add_change(chunk, now, change, None)
 
     def takes(self, chunk: ChunkState) -> bool:
         """Take a chunk whose messages are complete, unless the host has to apply it."""
         if quantized := self._coder.batch_of(chunk):
-            self._coder.prepare(quantized, chunk)
+            self.prepare(chunk)
             quantized.untaken.remove(chunk)
             self._due.extend(() if quantized.untaken else [quantized.states])
             return True
@@ -245,57 +250,123 @@ class DeviceStage(ChunkApplier):
 
     def applied(self) -> Iterator[ChunkState]:
         """Let the GPU apply the batches that are complete; yield their chunks."""
+        while self._reading and self._reading[0].done():
+            self._reading.popleft()
         while self._due and self._apply_batch(self._due[0]):
             for chunk in self._due.popleft():
-                self._kept.pop(chunk, None)  # if the host has mixed it, or nobody
+                self._kept.pop(chunk, None)
                 yield chunk
 
     def _applies(self, chunk: ChunkState) -> bool:
         """Return whether the GPU applies this chunk."""
+        spec, rule = self._spec, self._stage.rule
         if self._stage.sparse:
-            return self._stage is self._spec.plan.stages[-1]
-        # The GPU keeps a variance at zero or above, as ``History.apply`` does, and no more.
-        is_special = chunk.slot == VARIANCE and (self._spec.standard or chunk.format.encoded)
-        simple = not is_special and policy_of(self._nan_policy, chunk.slot) != "skip"
-        is_linear = self._linear and simple and bool(chunk.sources)
-        return is_linear and self._device.can_mix(chunk.format.place.dtype)
+            return self._stage is spec.plan.stages[-1]
+        if not self._has_kernels or chunk.format.in_mean:
+            return False
+        if not (chunk.sources or (rule == "mix" and self._has_copy(chunk))):
+            return False
+        if rule == "copy":
+            return True
+        # The GPU keeps a mixed variance at zero or above, as ``History.apply`` does.
+        mixes = rule == "mix" and not (chunk.slot == VARIANCE and spec.standard)
+        # A job that only all-reduces compiles no kernel for its rare means.
+        averages = rule == "mean" and not spec.method.needs.replicated
+        skips = policy_of(self._nan_policy, chunk.slot) == "skip"
+        return (mixes or averages) and not skips and self._device.can_mix(chunk.format.place.dtype)
+
+    def _in_batches(self, states: Batch) -> Iterator[Batch]:
+        """Group chunks that have the same ``_factors``.
+
+        A GPU with room gets wide batches, unless a step would wait for their full-size messages.
+        """
+        spec, by_mass = self._spec, self._spec.method.weighs_by_mass
+
+        def size(state: ChunkState) -> int:
+            if self._stage.rule == "mean":  # It holds the messages of all nodes at once.
+                return state.format.size * max(1, len(state.sources))
+            has_room = state in self._quantized or state in self._keeping
+            is_wide = has_room and (state.format.rounded or spec.timing == DELAYED)
+            return state.format.size // (WIDE if is_wide else 1)
+
+        def kind(state: ChunkState) -> Hashable:
+            sources = () if state.format.in_mean else state.sources
+            weights = ((t.weight, t.peer if by_mass else None) for t, _ in sources)
+            is_sent = state.format.in_mean or spec.late or bool(state.destinations)
+            return state.slot, state.format.own, state.format.dtype, is_sent, *weights
+
+        return batches(states, size, kind)
+
+    def _factors(self, chunk: ChunkState) -> MixingFactors:
+        """Return those of a chunk whose peers' notes have arrived."""
+        nothing = np.empty(0)
+        arrival = self._arrival(chunk, nothing, [(t, nothing) for t, _ in chunk.sources])
+        return self._spec.method.mixing_factors(self._spec.state, arrival)
 
     @in_range(MIX)
     def _apply_batch(self, batch: Batch) -> bool:
         """Return False if it has to be tried again, since the GPU still reads the buffers."""
-        first, spec = batch[0], self._spec
+        first = batch[0]
         if quantized := self._coder.batch_of(first):
             return self._apply_quantized(quantized)
-        if spec.ignored:
+        if self._spec.ignored:
             return True
         if self._stage.sparse:
             self._apply_sums(batch)
-            return True
-        if self._deferred:
+        elif self._deferred:
             for chunk in batch:
                 self.apply(chunk)
-            return True
-        if spec.timing != DELAYED:
-            sent, terms = self._terms(batch)
-            corrects = spec.predicted and not first.format.rounded
-            event = self._device.mix(first.slot, _places(batch), sent, terms, predicted=corrects)
-        elif (self._differences.get(first.key) or self._start_difference(batch)).done():
+        elif self._stage.rule == "mix":
+            return self._mix_batch(batch)
+        else:
+            self._average_batch(batch)
+        return True
+
+    def _average_batch(self, batch: Batch) -> None:
+        """Take the mean of this rank's part, or store the means of other nodes."""
+        slot, places = batch[0].slot, _places(batch)
+        received = [[values for _, values in chunk.received] for chunk in batch]
+        if self._stage.rule == "copy":
+            self._reading.append(self._device.store(slot, places, [one for (one,) in received]))
+        else:
+            event = self._device.mean(slot, places, received, self._factors(batch[0]).weights)
+            self._watch(batch, event)
+
+    def _mix_batch(self, batch: Batch) -> bool:
+        """Mix floats, or values that the host has decoded; see ``_apply_batch``."""
+        first, spec, places = batch[0], self._spec, _places(batch)
+        is_delayed = spec.timing == DELAYED and bool(first.sources)
+        if is_delayed:
+            if not (self._differences.get(first.key) or self._start_difference(batch)).done():
+                return False
             change, verdict = self._differences.pop(first.key).result
             self._require_finite(batch, verdict)
-            self._learn_steps(batch)
-            event = self._device.add(first.slot, _places(batch), change)
+        self._learn_steps(batch)
+        sent, step = self._sent(batch), self._factors(first).step
+        if sent and step:
+            self._device.extend_step(first.slot, places, sent, step)
+        if is_delayed:
+            self._watch(batch, self._device.add(first.slot, places, change))
             for chunk in batch:
                 chunk.received = []  # The next round takes this memory.
-        else:
-            return False
-        event.then(partial(self._require_finite, batch))
+        elif first.sources:
+            terms, corrects = self._terms(batch), spec.predicted and not first.format.rounded
+            self._watch(
+                batch, self._device.mix(first.slot, places, sent, terms, predicted=corrects)
+            )
         for chunk in batch:
             self._coders[chunk.format.kind].mixed(chunk, None)
         return True
 
+    def _watch(self, batch: Batch, event: Event) -> None:
+        """Check an event's verdict; a further stage waits for it, since it takes the buffers."""
+        event.then(partial(self._require_finite, batch))
+        if len(self._spec.plan.stages) > 1:
+            self._reading.append(event)
+
     def _apply_quantized(self, quantized: QuantizedBatch) -> bool:
         """Add a batch's change; return False if the GPU has yet to compute it."""
-        batch, slot = quantized.states, quantized.states[0].slot
+        batch = quantized.states
         if not cast(Event, quantized.difference).done():
             return False
         if not self._spec.ignored:
@@ -307,13 +378,21 @@ class DeviceStage(ChunkApplier):
                 for chunk in batch:
                     self.apply(chunk)
             else:
-                self._learn_steps(batch)
-                event = self._device.add(slot, quantized.pieces, quantized.codec.take_change(), ROW)
-                event.then(partial(self._require_finite, batch))
-                for chunk in batch:
-                    self._coder.mixed(chunk, None)
+                self._add_quantized(quantized)
         self._coder.applied(quantized)
         return True
+
+    def _add_quantized(self, quantized: QuantizedBatch) -> None:
+        batch, pieces, first = quantized.states, quantized.pieces, quantized.states[0]
+        self._learn_steps(batch)
+        if quantized.subtracted:
+            sent = [quantized.subtracted.take()]
+            self._device.extend_step(first.slot, pieces, sent, self._factors(first).step, ROW)
+        if first.sources:
+            change, least = quantized.codec.take_change(), self._coder.take_steps(quantized)
+            self._watch(batch, self._device.add(first.slot, pieces, change, ROW, least))
+        for chunk in batch:
+            self._coder.mixed(chunk, None)
 
     def _learn_steps(self, batch: Batch) -> None:
         """Let the GPU do ``_learn_step`` for a batch."""
@@ -327,14 +406,22 @@ class DeviceStage(ChunkApplier):
             self._spec.learned_steps.update(chunk.key for chunk in batch)
 
     def _start_difference(self, batch: Batch) -> Event:
-        event = self._device.difference(_places(batch), *self._terms(batch))
+        event = self._device.difference(_places(batch), self._sent(batch), self._terms(batch))
+        for chunk in () if self._factors(batch[0]).step else batch:
+            self._kept.pop(chunk, None)  # The change takes their room.
         return self._differences.setdefault(batch[0].key, event)
 
-    def _terms(self, batch: Batch) -> tuple[Sent, Terms]:
-        """Return the copies that were sent, if any are kept, and what each peer has sent."""
+    def _sent(self, batch: Batch) -> Sent:
+        """Return the copies that were sent, if any are kept."""
+        for chunk in batch:
+            self._read(chunk)
+        return [self._kept.get(one, one.sent) for one in batch if one.sent is not None]
+
+    def _terms(self, batch: Batch) -> Terms:
+        """Return each peer's weight, and what it has sent."""
         by_peer = zip(*map(self._read, batch), strict=True)
-        terms = [(each[0][0].weight, [values for _, values in each]) for each in by_peer]
-        return [self._kept.pop(one, one.sent) for one in batch if one.sent is not None], terms
+        sent = ([values for _, values in each] for each in by_peer)
+        return [*zip(self._factors(batch[0]).weights, sent, strict=True)]
 
     def _require_finite(self, batch: Batch, verdict: Any) -> None:
         if math.isfinite(float(verdict)) or policy_of(self._nan_policy, batch[0].slot) != "raise":
@@ -395,14 +482,6 @@ class DeviceStage(ChunkApplier):
     def _codec(self, stage: int, batch: Batch) -> Any:
         sizes = [state.format.size for state in batch]
         return self._device.codec(self._spec.plan.stages[stage].codec, sizes)
-
-
-def _batches(states: Batch) -> Iterator[Batch]:
-    def kind(state: ChunkState) -> Hashable:
-        weights = () if state.format.in_mean else (t.weight for t, _ in state.sources)
-        return state.slot, state.format.own, state.format.dtype, *weights
-
-    return batches(states, lambda state: state.format.size, kind)
 
 
 def _places(batch: Batch) -> list[Chunk]:

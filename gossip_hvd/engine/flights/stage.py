@@ -28,6 +28,7 @@ from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.engine.arithmetic.applying import ChunkApplier, can_fuse, too_large
 from gossip_hvd.engine.arithmetic.chunks import (
     Buffers,
+    ChunkFormat,
     ChunkMessage,
     ChunkState,
     Key,
@@ -102,12 +103,11 @@ class StageRun:
         self.fetching: deque[tuple[list[ChunkState], Event]] = deque()
         self.open: dict[Key, ChunkState] = {}
         self.detached = False
-        # A chunk's change is computed on arrival, unless applying it needs ŷ and r separately, or
-        # the changes would take one more shard of a sharded model.
+        # The host computes a chunk's change on arrival, unless applying it needs ŷ and r
+        # separately, the changes would take one more shard of a sharded model, or a GPU has them.
         needs_parts = spec.predicted if ctx.wire_dtype is None else ctx.sharded
-        self._precomputes = (
-            spec.late and spec.method.linear and stage.rule == "mix" and not needs_parts
-        )
+        is_linear = spec.method.linear and stage.rule == "mix"
+        self._precomputes = spec.late and is_linear and not (needs_parts or ctx.values.device)
         self._sizes, self._buffers_laid = self._buffer_sizes(), False
         # Notes travel first: applying a chunk needs those of its senders.
         rooms, tag = rooms_for_notes(stage, spec.note), tag_of("note", spec.sequence, index)
@@ -313,10 +313,14 @@ class StageRun:
             form = state.format
             if state.sources:
                 change = form.change if self._precomputes and not state.fused else 0
-                incoming[state.key] = len(state.sources) * form.room + change
+                incoming[state.key] = len(state.sources) * self._room(form, form.nbytes) + change
             if spec.late or (state.destinations and self._needs_room_to_send(state)):
-                outgoing[state.key] = aligned(form.copied)
+                outgoing[state.key] = self._room(form, form.copied)
         return incoming, outgoing
+
+    def _room(self, form: ChunkFormat, nbytes: int) -> int:
+        """Return the memory for so many bytes; a GPU copies arrays at once if no gap parts them."""
+        return nbytes if self._values.device and form.kind == "array" else aligned(nbytes)
 
     def _needs_room_to_send(self, state: ChunkState) -> bool:
         """Return whether a chunk's message has memory of its own, even if nothing changes it."""
@@ -363,13 +367,13 @@ class StageRun:
         form, memory = state.format, self._buffers.incoming[state.key]
         messages: list[Message] = []
         for i, (transfer, peer) in enumerate(state.sources):
-            data = memory[i * form.room :][: form.nbytes]
+            data = memory[i * self._room(form, form.nbytes) :][: form.nbytes]
             state.received.append((transfer, self._coders[form.kind].room(state, data)))
             # Applying it needs the note of each node that the values come from.
             state.missing += 1 + (transfer.peer in self._missing_notes)
             messages.append(self._coders[form.kind].expected(state, peer, data))
         if self._precomputes and not state.fused and (form.rounded or not self._spec.predicted):
-            room = memory[len(state.sources) * form.room :] if form.change else memory
+            room = memory[len(state.sources) * aligned(form.nbytes) :] if form.change else memory
             state.room = room[: form.size * form.wide.itemsize].view(form.wide)
         return messages
 

@@ -345,8 +345,12 @@ class Values:
     def call(self, hook: str, method: Method, state: State, number: int) -> None:
         """Call one hook of the method with whole slots."""
         self.memory.load((*method.writes, *method.reads))
-        with self.whole(method.writes) as parts:
-            getattr(method, hook)(state, number, parts)
+        if not (method.weighs_by_mass and isinstance(self.memory, Device)):
+            with self.whole(method.writes) as parts:
+                getattr(method, hook)(state, number, parts)
+        elif (mass := method.mass(state, number)) != 1.0:
+            for batch in chunk_batches(cut_grains(self._layout), WIDE):
+                self.memory.scale(WEIGHTS, batch, mass if hook == "before_step" else 1.0 / mass)
         self.memory.save(method.writes)
 
     def prune(self) -> None:

@@ -43,13 +43,13 @@ def memory(
     late = late or (early and not staged)
     rounded = wire_dtype is not None
     wide = accumulator(dtype_of(job.dtype)).itemsize / job.itemsize
-    change = wide if late and method.linear and (rounded or wide > 1) else 0.0
+    card = on_card(method, job)
+    change = wide if late and method.linear and not card and (rounded or wide > 1) else 0.0
     received = [
         load.on_wire(load.received, job, wire_dtype) + (not load.exact) * change * load.touched
         for load in stages
     ]
     kept = 4 / job.itemsize if is_encoded(wire_dtype) else 0.0
-    card = on_card(method, job)
     if method.needs.replicated and method.needs.quantized and job.nodes > 1:
         # Every rank has the means of the whole model, and the terms of the parts that it averages.
         blocks = received[0] / job.ranks, received[1] * job.nodes / (job.nodes - 1)

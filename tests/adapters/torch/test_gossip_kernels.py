@@ -54,7 +54,7 @@ def at_once(work):
     return Event(lambda: True, lambda: None, [work()])
 
 
-@pytest.mark.parametrize("form", ["blocking", "predicted", "rounded", "delayed"])
+@pytest.mark.parametrize("form", ["blocking", "predicted", "mean", "rounded", "delayed"])
 @settings(max_examples=15, deadline=None, derandomize=True)
 @given(
     dtype=st.sampled_from([*DTYPES, "float64"]),
@@ -63,10 +63,13 @@ def at_once(work):
     sizes=st.lists(st.integers(1, 9000) | st.just(4096), min_size=1, max_size=5),
     awkward=st.sampled_from([0, 0.001, 0.3]),
     seed=st.integers(0, 2**32 - 1),
+    step=st.sampled_from([0, -1 / 3, 0.7]),
 )
-def test_any_tensors_are_mixed_as_by_the_c_loops(form, dtype, wire, weights, sizes, awkward, seed):
-    wire = wire if wire and form in ("rounded", "delayed") else dtype
-    sample = mixing_check.Sample(form, dtype, wire, weights, sizes, awkward, seed)
+def test_any_tensors_are_mixed_as_by_the_c_loops(
+    form, dtype, wire, weights, sizes, awkward, seed, step
+):
+    wire, step = (wire or dtype, step) if form in ("rounded", "delayed") else (dtype, 0)
+    sample = mixing_check.Sample(form, dtype, wire, weights, sizes, awkward, seed, step)
     assert not sample.differs(upload, at_once)
 
 
@@ -138,7 +141,7 @@ def test_a_batch_takes_little_more_than_its_own_and_its_peers_values():
 
 
 def test_a_gpu_that_quantizes_otherwise_leaves_that_to_the_host(monkeypatch, caplog):
-    monkeypatch.setattr(kernel_check, "_faults_of_gossip", {})
+    monkeypatch.setattr(kernel_check, "_faults", {})
     monkeypatch.setattr(modulo, "TAILS", modulo.TAILS * np.uint64(3))
     monkeypatch.setattr(DeviceMemory, "read_rows", None)
     how = {"node_size": 1, "wire_dtype": "int4"}
@@ -157,12 +160,12 @@ def test_a_gpu_that_quantizes_otherwise_leaves_that_to_the_host(monkeypatch, cap
     ],
 )
 def test_without_kernels_the_c_loops_mix(fault, timing, how, monkeypatch, caplog):
-    monkeypatch.setattr(kernel_check, "_faults_of_gossip", {})
+    monkeypatch.setattr(kernel_check, "_faults", {})
     if "installed" in fault:
         monkeypatch.setattr(kernel_check, "find_spec", lambda _: None)
     else:
         monkeypatch.setattr(kernels, "float_argument", (lambda _: 0) if "CPU" in fault else None)
-    for name in ("mix", "difference", "add"):
+    for name in ("mix", "difference", "add", "mean"):
         monkeypatch.setattr(DeviceMemory, name, None)
     with a_card() as device:
         nodes = Nodes(device, Crossover(), timing, **how)
@@ -220,14 +223,24 @@ def test_one_kernel_mixes_in_every_form_and_rounds_as_c_does(wide, built):
     assert_exact(built, 1)
 
 
+@pytest.mark.parametrize(
+    "arch", [80, *(pytest.param(n, marks=pytest.mark.release) for n in (75, 90))]
+)
+def test_one_kernel_averages_every_dtype_and_rounds_as_c_does(built):
+    for dtype, peers in zip((*DTYPES, "float64"), (1, 2, 15, 16), strict=True):
+        mixing_check.Sample("mean", dtype, dtype, [1.0] * peers, [1]).differs(upload, at_once)
+    assert_exact(built, 1)
+
+
 @pytest.mark.parametrize(("arch", "wire"), builds(WIDTHS, (90, "int4")))
-def test_three_kernels_quantize_every_dtype_and_round_as_c_does(wire, built):
+def test_four_kernels_quantize_every_dtype_and_round_as_c_does(wire, built):
     for dtype, count, key in ("float32", 1, 1), ("bfloat16", 16, 0), ("float16", 3, 77):
         batch = modulo.Quantizer(WIDTHS[wire], dtype, upload).batch(key, [Rows(count * ROW)])
         batch.encode(upload([np.zeros(count * ROW, dtype_of(dtype))]), np.ones(count, "f4"))
         batch.decode(batch.received([np.zeros(count * (8 + 64 * WIDTHS[wire].bits), np.uint8)]))
         batch.difference([(0.5, np.arange(count // 2), np.zeros(count // 2 * ROW, "f4"))])
-    assert_exact(built, 3)
+        batch.subtracted()
+    assert_exact(built, 4)
 
 
 @pytest.mark.parametrize("arch", [80])

@@ -37,8 +37,10 @@ from gossip_hvd.engine.update import Update
 from gossip_hvd.errors import NotFiniteError, PlanError
 from gossip_hvd.methods import (
     METHODS,
+    SGP,
     Crossover,
     Gossip,
+    GossipPGA,
     Method,
     RoundedAllReduce,
     Sparse,
@@ -247,12 +249,44 @@ def test_stale_rounds() -> None:
 
 @needs("triton", "3.6", "a kernel")
 @pytest.mark.parametrize("timing", ["atc", "awc"])
-@pytest.mark.parametrize("name", ["crossover", "gossip"])
+@pytest.mark.parametrize("name", ["crossover", "gossip", "sgp"])
 def test_the_host_mixes_nothing(name: str, timing: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for call in ("read", "write"):
         monkeypatch.setattr(DeviceMemory, call, lambda *_: pytest.fail("the host took a cell"))
     with a_card() as device, device_runs(*MIXES[timing]):
         Nodes(device, method_of(name), timing, node_size=1).train(2)
+
+
+@needs("triton", "3.6", "a kernel")
+@pytest.mark.extended(except_rows="None")
+@pytest.mark.parametrize(
+    ("timing", "wire", "dtype"),
+    [
+        ("awc", None, "float16"),
+        ("atc", "bfloat16", "float32"),
+        ("awc", "int4", "bfloat16"),
+    ],
+)
+def test_unequal_masses_and_their_mean_stay_on_the_gpu(
+    timing: str, wire: str | None, dtype: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Some nodes receive nothing in a round, and some from several peers."""
+    made = GossipPGA(SGP("random_push"), 4), timing
+    how = {"node_size": 1, "wire_dtype": wire, "dtype": getattr(torch, dtype)}
+    expected = Nodes(CPU, *made, **how).train(4)
+    for call in ("read", "write"):
+        monkeypatch.setattr(DeviceMemory, call, None)
+    with a_card() as device, device_runs("scale", "extend_step", "mean", "store"):
+        assert torch.equal(Nodes(device, *made, **how).train(4), expected)
+
+
+def test_a_subclass_of_sgp_with_its_own_hook_gets_arrays_of_the_host() -> None:
+    class Clipped(SGP):
+        def after_step(self, state: Any, number: int, parts: Any) -> None:
+            np.clip(parts[0][WEIGHTS], -1, 1, out=parts[0][WEIGHTS])
+
+    assert runs_on_device(GossipPGA(SGP()))
+    assert not any(map(runs_on_device, (Clipped(), GossipPGA(Clipped()))))
 
 
 @pytest.mark.parametrize("timing", ["atc", "awc"])
@@ -639,7 +673,7 @@ def test_the_program_of_make_test_gpu(tmp_path: Path) -> None:
     given = "--ranks", "2", "--out", f"{tmp_path}", "--only", *parts
     outcome = launch("import gpu.__main__", 1, *given, launcher="python", limit=300)
     assert outcome.code == 0, outcome.text
-    assert "60 passed, 0 failed" in outcome.out or torch.cuda.is_available()
+    assert "62 passed, 0 failed" in outcome.out or torch.cuda.is_available()
     assert ": sparse " in (tmp_path / "results.txt").read_text().splitlines()[2]
     events = json.loads((tmp_path / "trace-sparse.json").read_text())["traceEvents"]
     # The tiny model may have no whole block for topk in the step that is traced.

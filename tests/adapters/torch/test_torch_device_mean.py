@@ -32,7 +32,7 @@ def both(method=FOUR_BITS, **how):
     on_cpu = Nodes(CPU, method, "atc", **how)
     on_cpu.train(2)
     expected = on_cpu.train(2)
-    messages.forget("all-reduce without kernels")
+    messages.forget("no kernels that average gradients")
     with a_card() as device:
         on_gpu = Nodes(device, method, "atc", **how)
         on_gpu.train(2)
@@ -129,6 +129,7 @@ def test_without_triton_the_c_loops_take_over_and_one_line_says_so(monkeypatch, 
 
 def test_so_they_do_if_triton_cannot_be_imported(monkeypatch, caplog):
     monkeypatch.setattr(kernel_check, "find_spec", lambda _: True)
+    monkeypatch.setattr(kernel_check, "_faults", {})
     monkeypatch.setitem(sys.modules, "gossip_hvd.allreduce.launches", None)
     with both(node_size=1) as (expected, nodes):
         assert torch.equal(nodes.train(2), expected)

@@ -17,9 +17,9 @@ from gossip_hvd.compression.modulo import WIDTHS
 from gossip_hvd.compression.rows import ROW, Rows
 from gossip_hvd.engine.arithmetic.device_coder import DeviceCoder
 from gossip_hvd.errors import NotFiniteError
-from gossip_hvd.methods import Crossover, Gossip, GossipGraD
+from gossip_hvd.methods import SGP, Crossover, Gossip, GossipGraD, GossipPGA
 from gossip_hvd.methods.drift_correction import DriftCorrection
-from gossip_hvd.methods.plan import WEIGHTS
+from gossip_hvd.methods.plan import VARIANCE, WEIGHTS
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory, Scattered
 from gossip_hvd.transport import exchange
 
@@ -70,8 +70,10 @@ def both(method, timing, skipped=-1, **how):
         (Gossip("ring"), {"wire_dtype": "int6", "node_size": 2}),
         (GossipGraD().fitted("Adam"), {"wire_dtype": "int8+int8"}),
         (Crossover(), {"dtype": torch.bfloat16}),
+        (SGP("random_push"), {}),
+        (GossipPGA("none", 2, quantized_means=True), {}),
     ],
-    ids=["crossover", "two peers", "optimizer state", "bfloat16"],
+    ids=["crossover", "two peers", "optimizer state", "bfloat16", "sgp", "quantized means"],
 )
 def test_rounds_have_the_bits_of_the_cpu(method, how, timing, monkeypatch):
     """Node 0 skips a step, and so mixes a copy on the host."""
@@ -124,6 +126,24 @@ def test_only_messages_reach_the_host_and_the_gpu_keeps_nothing(timing, monkeypa
     nodes.train(2)
     assert len(made) >= 8
     assert not any(one._own is not None or one._theirs or one._change for one in made[-8:])
+
+
+def test_the_gpu_raises_a_variance_to_its_rounding(monkeypatch):
+    def trained(nodes):
+        for slots in nodes.slots:
+            slots[VARIANCE][3][::2] -= 2.5  # About half of these end near zero.
+        return nodes.train(1)
+
+    made, how = (GossipGraD().fitted("Adam"), "atc"), {"node_size": 1, "wire_dtype": "int4+int4"}
+    with a_card() as device:
+        on_gpu = Nodes(device, *made, **how)
+    on_cpu = Nodes(CPU, *made, **how)
+    with mock.patch.object(DeviceMemory, "can_mix", return_value=False):
+        assert torch.equal(on_gpu.train(3), on_cpu.train(3))
+    for name in ("read", "write", "fetch"):
+        monkeypatch.setattr(DeviceMemory, name, None)
+    assert torch.equal(trained(on_gpu), trained(on_cpu))
+    assert on_gpu.slots[0][VARIANCE][3].min() > 0
 
 
 def test_a_checkpoint_has_the_values_that_the_gpu_has_sent():

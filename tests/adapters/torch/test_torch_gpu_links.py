@@ -139,14 +139,14 @@ def test_the_default_is_timed_and_a_habit_runs(tmp_path) -> None:
 def test_every_contender_trains_both_models(tmp_path) -> None:
     text = run(tmp_path, "--only", "links", "--rates", "1", "--profile")
     assert text.count(", chose ") == 4
-    assert len([*tmp_path.glob("trace-*.json.gz")]) == 4
+    assert len([*tmp_path.glob("trace-*.json.gz")]) == 12
 
 
 @pytest.mark.release
 @pytest.mark.slow
 @RECENT
 def test_the_methods_of_the_papers_are_contenders(tmp_path) -> None:
-    names = "gossip_aga-delayed", "gossipgrad-delayed", "sgp-delayed"
+    names = "gossip_aga-delayed", "sgp"
     few = "--models", "gpt2", "--rates", "5", "--contenders", *names
     text = run(tmp_path, "--only", "links", *few)
     assert all(name in text for name in names)

@@ -47,7 +47,7 @@ from gossip_hvd.methods.plan import GRADIENTS, VARIANCE
 from gossip_hvd.settings import setting
 from gossip_hvd.torch.core.device import cuda
 from gossip_hvd.torch.core.device.cuda import Streams
-from gossip_hvd.torch.core.device.kernel_check import passes_for_gossip, runs_kernels
+from gossip_hvd.torch.core.device.kernel_check import passes_self_test, runs_all_reduce
 from gossip_hvd.torch.core.device.tensor_memory import History, Part, TorchMemory, flat, whole
 from gossip_hvd.torch.core.device.top_k import DeviceTopK
 from gossip_hvd.torch.core.operations import compat
@@ -86,7 +86,7 @@ def memory_for(
     if streams is None:
         return TorchMemory(layout, parameters, slots, history, part)
     memory = DeviceMemory(streams, node, layout, parameters, slots, history, part, host=host)
-    if method.needs.gossiped and not (method.needs.shared or method.needs.replicated):
+    if method.needs.drifts and not method.needs.shared:
         for dtype in {field.dtype for field in layout.fields}:
             memory.can_mix(dtype)  # A first launch beside NCCL's kernels may deadlock.
     return memory
@@ -238,7 +238,7 @@ class DeviceMemory(TorchMemory, Device):
 
     def all_reduce_stages(self, buckets: Any, masses: Sequence[float], rms: Any) -> Any:
         """See ``Device.all_reduce_stages``."""
-        if not runs_kernels(buckets, self, self._device):
+        if not runs_all_reduce(buckets, self, self._device):
             return None
         from gossip_hvd.allreduce.gpu import GpuStages  # It imports Triton.
 
@@ -351,7 +351,8 @@ class DeviceMemory(TorchMemory, Device):
 
         if (key := (codec, dtype)) not in self._quantizers:
             has_kernels = isinstance(codec, Modulo) and dtype != "float64"
-            works = has_kernels and passes_for_gossip((self._device, *key), self_test, "quantize")
+            kind = self._device, *key
+            works = has_kernels and passes_self_test("quantize gossip", kind, self_test)
             self._quantizers[key] = make() if works else None
         return self._quantizers[key]
 
@@ -396,14 +397,19 @@ class DeviceMemory(TorchMemory, Device):
         """See ``Device.fetch_early``."""
         return self.streams.aside(lambda: self._download(values(), outs, kept))
 
-    def store(self, slot: str, chunks: Chunks, values: Sequence[Array]) -> None:
+    def store(self, slot: str, chunks: Chunks, values: Sequence[Array]) -> Event:
         """See ``Device.store``."""
-        self.assign(slot, chunks, partial(self._upload, values))
+        return self.assign(slot, chunks, partial(self._upload, values))
 
-    def assign(self, slot: str, chunks: Chunks, values: Callable[[], Any]) -> None:
+    def assign(self, slot: str, chunks: Chunks, values: Callable[[], Any]) -> Event:
         """See ``Device.assign``."""
         target = self._slot(slot, chunks)
-        self._change(lambda: target.unpack(values()))
+        return self._change(lambda: target.unpack(values()))
+
+    def scale(self, slot: str, chunks: Chunks, factor: float) -> None:
+        """See ``Device.scale``."""
+        if parts := [part for _, part in self._slot(slot, chunks).parts]:
+            torch._foreach_mul_(parts, float(dtype_of(chunks[0].dtype).type(factor)))
 
     def can_mix(self, dtype: str) -> bool:
         """See ``Device.can_mix``."""
@@ -415,7 +421,7 @@ class DeviceMemory(TorchMemory, Device):
             return mixing_check.first_difference(*given) or sampling.first_difference(*given)
 
         if dtype not in self._mixes:
-            self._mixes[dtype] = passes_for_gossip((self._device, dtype), self_test, "mix")
+            self._mixes[dtype] = passes_self_test("mix weights", (self._device, dtype), self_test)
         return self._mixes[dtype]
 
     def _mixer(self, chunks: Chunks, slot: str | None = None, row: int = 1) -> Mixer:
@@ -435,10 +441,32 @@ class DeviceMemory(TorchMemory, Device):
         """See ``Device.difference``."""
         return self.aside(lambda: self._mixer(chunks).difference(self._joined(sent), terms))
 
-    def add(self, slot: str, chunks: Chunks, change: torch.Tensor, row: int = 1) -> Event:
+    def add(
+        self, slot: str, chunks: Chunks, change: Any, row: int = 1, least: Array | None = None
+    ) -> Event:
         """See ``Device.add``."""
         mixer = self._mixer(chunks, slot, row)
-        return self._change(lambda: mixer.add(self._share(change)))
+        return self._change(lambda: mixer.add(self._share(change), least))
+
+    def extend_step(
+        self, slot: str, chunks: Chunks, sent: Sent, factor: float, row: int = 1
+    ) -> None:
+        """See ``Device.extend_step``."""
+        mixer = self._mixer(chunks, slot, row)
+        self._change(lambda: mixer.extend_step(self._joined(sent), factor))
+
+    def mean(
+        self,
+        slot: str,
+        chunks: Chunks,
+        received: Sequence[Sequence[Array]],
+        masses: Sequence[float],
+    ) -> Event:
+        """See ``Device.mean``."""
+        from gossip_hvd.torch.core.device.mixing import mean  # It imports Triton.
+
+        parts = [self._slot(slot, [chunk]).parts for chunk in chunks]
+        return self._change(partial(mean, self._upload, parts, received, masses))
 
     def spare_bytes(self, held: int) -> int:
         """See ``Device.spare_bytes``: half of what the program's peak and ``RESERVE`` leave free.

@@ -27,11 +27,14 @@ DTYPES = "float32", "bfloat16", "float16", "float64"
 
 FLOAT32, BFLOAT16, FLOAT16, FLOAT64 = map(tl.constexpr, range(4))
 
-WEIGHTED, PREDICTED, DIFFERENCES, CHANGE, ADD = map(tl.constexpr, range(5))
+WEIGHTED, PREDICTED, DIFFERENCES, CHANGE, ADD, EXTEND = map(tl.constexpr, range(6))
 """The forms of ``mix``; see there."""
 
+UNBOUNDED, ZERO, BY_ROW = map(tl.constexpr, range(3))
+"""The lower bounds of the results of ``mix``."""
+
 STRETCH = tl.constexpr(4096)
-"""The most values in a row of the table of ``mix``."""
+"""The most values in a row of the table of ``mix`` and ``mean``."""
 
 ROW, QUARTER = tl.constexpr(modulo.ROW), tl.constexpr(modulo.ROW // 4)
 MAGIC, FINEST, TINY = (tl.constexpr(float(x)) for x in (modulo.MAGIC, modulo.FINEST, modulo.TINY))
@@ -101,10 +104,41 @@ def _apart(r, s):
     return tl.where((r != s) | (r - s == 0), r - s, 0.0)
 
 
+@triton.jit
+def _stretches(table, rows, ROWS: tl.constexpr):
+    """Read a program's rows of a table, which begin behind its first cell.
+
+    A row has the address of a stretch of x, the index of that stretch in the flat arrays, its
+    number of values, and the distance between two peers' values if one array has those of all.
+    """
+    row = tl.program_id(0) * ROWS + tl.arange(0, ROWS)[:, None]
+    cells, column, exists = table + 1 + 4 * row, tl.arange(0, STRETCH)[None, :], row < rows
+    address, index = tl.load(cells, exists, 0), tl.load(cells + 1, exists, 0) + column
+    mask = column < tl.load(cells + 2, exists, 0)
+    return address, index, column, mask, tl.load(cells + 3, exists, 0)
+
+
+@triton.jit
+def _raised(x, bound, of_rows, index, mask, dtype, WIDE: tl.constexpr):
+    """Return x, or its lower bound in that dtype where x is below it."""
+    if bound != UNBOUNDED:
+        least = _load(of_rows, index // ROW, mask & (bound == BY_ROW), FLOAT32, WIDE)
+        least = _rounded(least, dtype, WIDE)
+        x = tl.where(x < least, least, x)
+    return x
+
+
+@triton.jit
+def _note_infinite(table, result, mask):
+    """Make the table's first cell a float64 infinity if a result is not finite."""
+    if tl.max((mask & (result - result != 0)).to(tl.int32)) != 0:
+        tl.store(table, 0x7FF0 << 48)
+
+
 @unspecialized
 def mix(
     rows, table, sent, received, total, form, own, wire, weight: tl.int64, rest: tl.int64,
-    halves, is_first, is_last, clamps, WIDE: tl.constexpr, ROWS: tl.constexpr,
+    halves, is_first, is_last, bound, WIDE: tl.constexpr, ROWS: tl.constexpr,
 ):  # fmt: skip
     """Add one peer's term to a sum; with the last peer, write the result to x where it lies.
 
@@ -113,21 +147,20 @@ def mix(
         DIFFERENCES   x ← x + Σ w (r − s)
         CHANGE        total ← Σ w (r − s); there is no x
         ADD           x ← x + r
+        EXTEND        x ← x + w (x − r), whose product is rounded like x
 
-    x has the dtype ``own``, and stays at zero or above if it ``clamps``. s and r are the flat
-    arrays ``sent`` and ``received`` in the dtype ``wire``, and ``total`` keeps the sum between
-    peers. The table's first cell becomes a float64 infinity if a result is not finite. Each of its
-    rows behind that has the address of a stretch of x, the index of that stretch in the flat
-    arrays, and its number of values.
+    x has the dtype ``own``. s and r are the flat arrays ``sent`` and ``received`` in the dtype
+    ``wire``, and ``total`` keeps the sum between peers. If the ``bound`` is ``BY_ROW``, ``sent``
+    has instead the least result, in float32, for every ``ROW`` values.
     """
-    row = tl.program_id(0) * ROWS + tl.arange(0, ROWS)[:, None]
-    cells, column = table + 1 + 3 * row, tl.arange(0, STRETCH)[None, :]
-    address, index = tl.load(cells, row < rows, 0), tl.load(cells + 1, row < rows, 0) + column
-    mask = column < tl.load(cells + 2, row < rows, 0)
+    address, index, column, mask, _ = _stretches(table, rows, ROWS)
     sums = total.to(tl.pointer_type(WIDE)) + index
     r = _load(received, index, mask, wire, WIDE)
     s, result = r, r
-    if form != ADD:
+    if form == EXTEND:
+        x = _load(address, column, mask, own, WIDE)
+        result = _rounded(_apart(x, r) * _float(weight, WIDE), own, WIDE)
+    elif form != ADD:
         if form == WEIGHTED:
             s = _load(address, column, mask, own, WIDE)
         else:
@@ -150,10 +183,31 @@ def mix(
         if form == PREDICTED:
             x = _load(address, column, mask, own, WIDE)
             result = tl.where(x != s, _rounded(result + (x - s), own, WIDE), result)
-        result = tl.where((clamps != 0) & (result < 0), 0.0, result)
+        result = _raised(result, bound, sent, index, mask, own, WIDE)
         _store(address, column, result, mask, own, WIDE)
-    if (is_last != 0) & (tl.max((mask & (result - result != 0)).to(tl.int32)) != 0):
-        tl.store(table, 0x7FF0 << 48)
+    _note_infinite(table, result, mask & (is_last != 0))
+
+
+@unspecialized
+def mean(rows, table, received, masses, nodes, own, ROWS: tl.constexpr):
+    """Replace x by the mean of so many nodes' values times their masses, summed in float64.
+
+    x comes first. The other nodes' values are in ``received``, like x in the dtype ``own``.
+    """
+    address, index, column, mask, stride = _stretches(table, rows, ROWS)
+    total = _load(address, column, mask, own, tl.float64) * tl.load(masses)
+    for node in range(1, nodes):
+        values = _load(received, index + (node - 1) * stride, mask, own, tl.float64)
+        total += values * tl.load(masses + node)
+    total /= nodes.to(tl.float64)
+    if own == FLOAT64:
+        _store(address, column, total, mask, own, tl.float64)
+    elif own == FLOAT16:  # NumPy rounds only once to this dtype.
+        _store(address, column, rounded(total, tl.float16), mask, own, tl.float32)
+    else:
+        narrow = _rounded(total.to(tl.float32), own, tl.float32)
+        _store(address, column, narrow, mask, own, tl.float32)
+    _note_infinite(table, total, mask)
 
 
 # Modulo quantization. A row is shaped as its four quarters, which share the bytes of a message. ---
@@ -265,6 +319,16 @@ def _for_mixing(x, step, least, magic):
     once = value_of(tl.maximum(exponent, bits_of(least))) * magic
     twice = once + once
     return tl.where(bits_of(twice) < INFINITE, (((x + once) - once) + twice) - twice, x)
+
+
+@unspecialized
+def subtracted(rows, own, out, least: tl.int64, magic: tl.int64, ROWS: tl.constexpr):
+    """Write x̂ as ``difference`` subtracts it from the values of 16-bit weights."""
+    row, exists, place = _these_rows(rows, ROWS)
+    s = tl.load(own + row * ROW + place, exists, 0.0)
+    step = tl.load(own + rows.to(tl.int64) * ROW + row, exists, 0.0)
+    s = _for_mixing(s, step, _float(least, tl.float32), _float(magic, tl.float32))
+    tl.store(out + row * ROW + place, s, exists)
 
 
 @unspecialized

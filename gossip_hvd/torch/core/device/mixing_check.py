@@ -1,4 +1,4 @@
-"""Compares the kernel that mixes with the C loops, before weights are entrusted to it."""
+"""Compares the kernels that mix and average with the host, before they get any weights."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import torch
 from gossip_hvd.buffer import mixing
 from gossip_hvd.buffer.device import Event
 from gossip_hvd.buffer.mixing import Array, dtype_of
-from gossip_hvd.torch.core.device.mixing import Mixer, Upload
+from gossip_hvd.torch.core.device.mixing import Mixer, Upload, mean
 
 Queue = Callable[[Callable[[], Any]], Event]
 """Queues work on a stream of the GPU."""
@@ -24,11 +24,12 @@ class Sample(NamedTuple):
     """One batch of one node; its values are random.
 
     Attributes:
-        form: "blocking", "predicted", "rounded" or "delayed".
-        dtype, wire: of the weights and of the messages; they are equal in the first two forms.
-        weights: of the peers.
+        form: "blocking", "predicted", "mean", "rounded" or "delayed".
+        dtype, wire: of the weights and of the messages; they are equal in the first three forms.
+        weights: of the peers; in a mean their masses, beside this node's 1.
         sizes: of the tensors; one value of padding follows each.
         awkward: the share of values that are tiny, huge or not finite.
+        step: the factor by which the last two forms first extend the step.
     """
 
     form: str
@@ -38,6 +39,7 @@ class Sample(NamedTuple):
     sizes: Sequence[int] = (7, 4500, 300)
     awkward: float = 0.1
     seed: int = 0
+    step: float = 0.0
 
     def differs(self, upload: Upload, queue: Queue) -> bool:
         """Return whether the kernel's results have other bits than the host's; NaNs are alike."""
@@ -52,8 +54,12 @@ class Sample(NamedTuple):
             there = upload([x])
             parts = [(at, there[at : at + n]) for at, n in zip(starts, self.sizes, strict=True)]
             mixer = Mixer(self.dtype, upload, parts)
-            own = None if self.form == "blocking" else upload([sent])
-            if own is not None and self.form == "delayed":
+            own = None if self.form in ("blocking", "mean") else upload([sent])
+            if own is not None and self.step:
+                mixer.extend_step(own, self.step)
+            if self.form == "mean":
+                verdict = mean(upload, [parts], [received], [1.0, *self.weights])
+            elif own is not None and self.form == "delayed":
                 verdict = mixer.add(mixer.difference(own, terms)[0])
             else:
                 verdict = mixer.mix(own, terms, predicted=self.form == "predicted")
@@ -80,17 +86,21 @@ class Sample(NamedTuple):
     def _on_host(self, x: Array, sent: Array, received: list[Array]) -> Array:
         if self.form == "predicted":
             mixing.combine_predicted(x, sent, received, self.weights)
+        elif self.form == "mean":
+            mixing.mean([x, *received], x, [1.0, *self.weights])
         else:
+            mixing.extend_step(x, sent, self.step)
             mixing.combine(x, x if self.form == "blocking" else sent, received, self.weights, x)
         return x
 
 
 def first_difference(dtype: str, upload: Upload, queue: Queue) -> str:
-    """Return the first form of mixing in which the kernel differs from the host; or nothing."""
+    """Return the first form of mixing in which a kernel differs from the host; or nothing."""
     samples = (
         Sample("blocking", dtype, dtype, [0.5]),
         Sample("predicted", dtype, dtype, [1 / 3, 0.25]),
-        Sample("rounded", dtype, "bfloat16", [1 / 3]),
+        Sample("mean", dtype, dtype, [0.7, 1.3]),
+        Sample("rounded", dtype, "bfloat16", [1 / 3], step=-0.3),
         Sample("delayed", dtype, "float16", [0.5], awkward=0),
     )
     return next((f"{one.form} mixing" for one in samples if one.differs(upload, queue)), "")

@@ -172,9 +172,19 @@ class DeviceModulo:
         """Return the result of ``difference`` as a flat tensor, and keep it no longer."""
         return self._change.pop()[: -len(self._sizes)]
 
-    def copy_change(self) -> torch.Tensor:
-        """On the GPU: start to copy that tensor to the host instead."""
-        return _to_host(self.take_change())
+    @torch.inference_mode(False)
+    def subtracted(self) -> torch.Tensor:
+        """On the GPU: return x̂ as ``difference`` subtracts it, as a flat tensor."""
+        own: torch.Tensor = self._own[: -len(self._sizes)]
+        if (precision := PRECISIONS.get(self._quantizer.dtype)) is None:
+            return own
+        out = torch.empty_like(own)
+        self._launch(kernels.subtracted, self._own, out, *map(kernels.float_argument, precision))
+        return out
+
+    def copy_to_host(self, values: torch.Tensor) -> torch.Tensor:
+        """On the GPU: start to copy the result of ``take_change`` or ``subtracted``."""
+        return _to_host(values)
 
     def release(self) -> None:
         """Free the GPU's memory."""

@@ -6,6 +6,7 @@ might round otherwise.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import numpy as np
@@ -85,8 +86,12 @@ def first_difference(quantizer: Quantizer, sample: Sample, queue: Queue) -> str:
     own, theirs = (codec.for_mixing(sent[i], written[i], rows, quantizer.dtype) for i in range(2))
     with np.errstate(invalid="ignore", over="ignore"):
         difference(own, [theirs], [weight], out=(change := np.empty_like(own)))
-    is_equal = _are_equal(batch.values_in(queue(batch.copy_change).wait(), None), change)
-    return "" if is_equal else "the mixed values"
+
+    def on_host(compute: Callable[[], torch.Tensor]) -> Array:
+        return batch.values_in(queue(lambda: batch.copy_to_host(compute())).wait(), None)
+
+    pairs = (on_host(batch.take_change), change), (on_host(batch.subtracted), own)
+    return "" if all(_are_equal(*pair) for pair in pairs) else "the mixed values"
 
 
 def _readable(message: Bytes, rows: Rows, codec: Modulo) -> list[bytes]:
