@@ -71,7 +71,7 @@ BANDS = {
 }
 """The manual's bands, each under the name of the choice that is fastest in it.
 
-``tests/analysis/test_choices.py`` compares them with what ``plan`` recommends.
+``tests/analysis/test_choices.py`` compares them with what the job's policy chooses.
 """
 
 DEFAULT = (
@@ -82,11 +82,8 @@ DEFAULT = (
 )
 
 LEGEND = (
-    "For example, a model of 100 MB takes 0.8 s to transfer at 1 Gbit/s. `plan` decides for your "
-    "numbers, including latency and stragglers, and says whether one machine alone is faster. "
-    "Its verdict is for programs under `run`; for a Horovod script, read its row *Horovod*:\n\n"
-    "```sh\n"
-    "python -m gossip_hvd plan --nodes 4 --model-mb 100 --compute-ms 300 --bandwidth 1gbit\n```"
+    "For example, a model of 100 MB takes 0.8 s to transfer at 1 Gbit/s. [`plan`](#what-plan-says) "
+    "predicts the steps for your numbers."
 )
 
 NODES = 64

@@ -1,65 +1,38 @@
-"""The cost model agrees with the engine, with theory and with recorded measurements."""
+"""The formula of a step: its bytes are the engine's, and it changes smoothly with its inputs."""
 
 from __future__ import annotations
 
-import dataclasses
-import json
 import math
+import random
 from collections.abc import Mapping
-from pathlib import Path
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
 
-from gossip_hvd.auto.step_times.pace import Beat, pace
-from gossip_hvd.cli import main
-from gossip_hvd.costs import (
-    Agreement,
-    Job,
-    Measured,
-    Prediction,
-    Speeds,
-    Study,
-    advise,
-    predict,
-)
+from gossip_hvd.costs import Job, Speeds, compare, predict
 from gossip_hvd.errors import ConfigError
-from gossip_hvd.methods import METHODS, Crossover, DecentLaM, Gossip, GossipPGA, method_of
-from gossip_hvd.methods.plan import TIMINGS
+from gossip_hvd.methods import METHODS, Crossover, Gossip, GossipPGA, method_of
 from gossip_hvd.quantities import bits_per_second, in_words, seconds
 from gossip_hvd.simulate import Simulation
-from gossip_hvd.tools.costs.agreement import agreement
-from gossip_hvd.tools.costs.job import SAMPLE
-from gossip_hvd.tools.costs.rounds import LATE, Course
-from gossip_hvd.tools.costs.wires import BITS, wire_bytes
+from gossip_hvd.tools.costs.prediction import ROUND_OVERHEAD
+from gossip_hvd.tools.costs.rounds import LATE, rounds_of
 from gossip_hvd.topology import Custom
 from gossip_hvd.topology.nodes import Cluster
 
 NODES, RANKS = 4, 2
 LINK = Speeds.of_link(1e9)
+JOB = Job.of(NODES, RANKS, 1 << 14, 0.1, segments=3)
 
 
-def job(nbytes: int = 1 << 14, **changes: Any) -> Job:
-    return dataclasses.replace(
-        Job.of(NODES, RANKS, nbytes, 0.1, segments=3, largest=1 << 11), **changes
-    )
+# Bytes -----------------------------------------------------------------------------------------
 
 
-# Bytes, messages and memory, counted by the engine ---------------------------------------------
-
-
-def simulated(name: str, timing: str, wire: str | None, steps: int) -> Simulation:
-    """Run a method on the real engine, starting with round ``LATE``."""
-    planned = job()
-    sim = Simulation(
-        Cluster.grouped(NODES * RANKS, RANKS),
-        method_of(name),
-        planned.layout,
-        timing=timing,
-        wire_dtype=wire,
-        largest=planned.largest,
-    )
+def sent_by_engines(name: str, wire: str | None, steps: int) -> float:
+    """Run a method on the real engine from round ``LATE`` on; return the bytes of all nodes."""
+    cluster = Cluster.grouped(NODES * RANKS, RANKS)
+    sim = Simulation(cluster, method_of(name), JOB.layout, wire_dtype=wire)
     for engine in sim.engines:
         engine.continue_at(LATE)
 
@@ -69,302 +42,149 @@ def simulated(name: str, timing: str, wire: str | None, steps: int) -> Simulatio
     for _ in range(steps):  # Gradients of zero would not travel in a quantized all-reduce.
         sim.train(lambda node, w: np.ones_like(w), change_nothing, rate=0.1, losses=[1.0] * NODES)
     sim.drain()
-    return sim
+    return sum(engine.ctx.record.bytes_sent for engine in sim.engines)
 
 
 @pytest.mark.extended
 @pytest.mark.release(except_rows="crossover|_pga|_aga|gossipgrad")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(METHODS))
-def test_predicted_bytes_messages_and_memory_equal_the_engines(name: str) -> None:
-    study = Study(method_of(name), job())
-    period = Course(method_of(name), NODES, 3).period
+def test_predicted_bytes_equal_the_engines(name: str) -> None:
+    period = len(rounds_of(method_of(name), NODES, 3))
     steps = period * math.ceil(8 / period)
-    for timing, wire in zip(study.timings, (None, "bfloat16"), strict=False):
-        found, sim = study.predict(LINK, timing, wire), simulated(name, timing, wire, steps)
-        records = [engine.ctx.record for engine in sim.engines]
-        notes = 8 * steps * NODES if name == "sgp" else 0
-        sent = (sum(record.bytes_sent for record in records) - notes) / NODES / steps
-        keys = 0.02 if name == "rotated_allreduce" else 0  # Predictions leave out 4 bytes a piece.
+    notes = 8 if name == "sgp" else 0
+    keys = 0.02 if name == "rotated_allreduce" else 0  # Predictions leave out 4 bytes a piece.
+    for wire in (None, "bfloat16"):
+        sent = sent_by_engines(name, wire, steps) / NODES / steps - notes
+        found = predict(method_of(name), JOB, LINK, wire_dtype=wire)
         assert found.sent == pytest.approx(sent, rel=0.01 + keys)
-        across = [
-            event
-            for record, engine in zip(records, sim.engines, strict=True)
-            for event in record.events
-            if event.what == "sent" and event.cell >= 0 and event.peer not in engine.ctx.siblings
-        ]
-        if all(
-            len(record.events) < 4096 for record in records
-        ):  # a record keeps at most 4096 events
-            assert found.messages == pytest.approx(len(across) / NODES / steps, rel=0.01)
-        held = [
-            sum(a.nbytes for lane in e.ctx.buffers for a in (lane.incoming, lane.outgoing))
-            + getattr(e.ctx.all_reducer.stages, "nbytes", 0)
-            + sum(a.nbytes for a in (*e.ctx.values.arrays.values(),))
-            + sum(a.nbytes for a in (*e.ctx.values.replicas.values(),))
-            for e in sim.engines
-        ]
-        assert found.memory == pytest.approx(max(held), rel=0.1 + keys)
 
 
 @pytest.mark.parametrize("stream", [1, 5])
-def test_a_sample_of_many_segments_has_all_bytes_and_messages(stream: int) -> None:
-    study = Study(Crossover(stream=stream), Job.of(2, 1, 40_960_000, 0.1, segments=10_000))
-    found = study.predict(LINK)
-    assert found.sent == pytest.approx(40_960_000 / stream)
-    assert found.messages == pytest.approx(10_000 / stream)
-    assert max(len(plan.stages[0].sends) for plan in study._plans) <= SAMPLE
+def test_a_model_of_many_segments_has_all_its_bytes(stream: int) -> None:
+    job = Job.of(2, 1, 40_960_000, 0.1, segments=10_000)
+    assert predict(Crossover(stream=stream), job, LINK).sent == pytest.approx(40_960_000 / stream)
 
 
 def test_narrow_values_take_fewer_bytes_and_8_more_for_each_row() -> None:
-    found = {wire: wire_bytes(4 * 512, "float32", 4, wire) for wire in BITS}
-    assert all(nbytes == found[wire.partition("+")[0]] for wire, nbytes in found.items())
-    assert {wire: nbytes for wire, nbytes in found.items() if "+" not in wire} == {
-        "bfloat16": 1024,
-        "float16": 1024,
-        "int8": 520,
-        "int6": 392,
-        "int4": 264,
-    }
-    assert wire_bytes(2 * 512, "bfloat16", 2, "float16") == 2 * 512
-    assert wire_bytes(2 * 512, "bfloat16", 2, "int8") == 520
+    job = Job.of(2, 1, 4 * 512, 0.1)
+    sizes = {"bfloat16": 1024, "float16": 1024, "int8": 520, "int6": 392, "int4": 264}
+    assert {wire: predict(Crossover(), job, LINK, wire_dtype=wire).sent for wire in sizes} == sizes
     with pytest.raises(ConfigError, match="did you mean 'int8'"):
-        wire_bytes(4000, "float32", 4, "int7")
-
-
-# Agreement -------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("name", ["gossip", "ceca", "sgp", "gossip_pga", "decentlam", "local_sgd"])
-def test_predicted_agreement_equals_the_engines(name: str) -> None:
-    """Measure the mixing matrix in one run: node i starts with row i of the identity."""
-    n, method = 8, method_of(name)
-    found = agreement(Course(method, n))
-    sim = Simulation.of_vector(n, method, 16)
-    sim.fill(np.eye(n, 16))
-    for engine in sim.engines:
-        engine.continue_at(LATE)
-
-    def sgd(slots: Mapping[str, Any]) -> None:
-        slots["weights"] -= np.float32(0.1) * slots["gradients"]
-
-    left = []
-    for _ in range(16):
-        sim.train(lambda node, w: np.zeros_like(w), sgd, rate=0.1, losses=[1.0] * n)
-        left.append(float(np.linalg.norm(sim.nodes()[:, :n] - 1 / n, 2)))
-    assert found.halved == next(k for k, part in enumerate(left, 1) if part <= 0.5 + 1e-6)
-    exact = next((k for k, part in enumerate(left, 1) if part < 1e-6), math.inf)
-    assert found.equal == exact
-    if name == "decentlam":
-        assert 1 - found.gap == pytest.approx(left[9] ** 0.1, rel=1e-3)
-
-
-@pytest.mark.parametrize("n", [4, 64, 1000])
-def test_random_peers_halve_the_squared_distance(n: int) -> None:
-    theory = 1 - math.sqrt((n - 2) / (2 * (n - 1)))
-    assert agreement(Course(Crossover(), n)).gap == pytest.approx(theory, rel=0.05)
-
-
-def test_a_ring_agrees_slowly_and_two_nodes_at_once() -> None:
-    slowest = (1 + 2 * math.cos(2 * math.pi / 100)) / 3
-    assert agreement(Course(Gossip("ring"), 100)).gap == pytest.approx(1 - slowest)
-    assert agreement(Course(Crossover(), 2)) == Agreement(1.0, 1, 1)
-    assert agreement(Course(Crossover(), 1)) == Agreement(1.0, 0, 0)
+        predict(Crossover(), job, LINK, wire_dtype="int7")
 
 
 # Time ------------------------------------------------------------------------------------------
 
 
-def test_communication_hidden_by_the_next_step_takes_no_time() -> None:
-    assert pace([Beat(0.3)] * 4, 1.0) == pytest.approx(1.3)
-    assert pace([Beat(0.3, hidden=True)] * 4, 1.0) == pytest.approx(1.0)
-    assert pace([Beat(1.5, hidden=True)] * 8, 1.0) == pytest.approx(1.5)
-    assert pace([Beat(0.3, hidden=True, merging=0.1)] * 4, 1.0) == pytest.approx(1.1)
-
-
-def test_a_late_node_delays_those_that_wait_for_it() -> None:
-    late = np.zeros((4, 4, 1))
-    late[2, 0] = 1.0  # node 0, in the third step
-    all_nodes = pace([Beat(0.1)] * 4, 1.0, late)
-    some = pace([Beat(0.1, frozenset({1}))] * 4, 1.0, late)
-    no_node = pace([Beat(0.0)] * 4, 1.0, late)
-    assert all_nodes == pytest.approx(1.1 + 1.0 / 2)
-    assert some == pytest.approx(1.1 + 3 / 4 / 2)  # after two rounds nodes 0, 3 and 2 are late
-    assert no_node == pytest.approx(1.0 + 1 / 4 / 2)
-
-
-@pytest.mark.extended
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "run", json.loads(Path(__file__).with_name("measured_steps.json").read_text())
-)
-def test_predictions_are_near_the_measurements(run) -> None:
-    """The steps to which the model's constants were fitted; all ranks shared two cores."""
-    options = dict(run["options"])
-    timing, wire = options.pop("timing"), options.pop("wire_dtype", None)
-    segments = 1 if options.pop("segments", None) else 8
-    sizes = run["hosts"], run["ranks"], run["bytes"], run["compute"], segments
-    study = Study(method_of(**options), Job.of(*sizes, late=tuple(run["late"])))
-    link, part = Speeds(run["bytes"] / run["transfer"]), 2 / (run["hosts"] * run["ranks"])
-    speeds = dataclasses.replace(link, mixing=link.mixing * part, message=link.message / part)
-    # No computation hides the last exchange of a run.
-    usual, last = (study.predict(speeds, one, wire).late for one in (timing, "atc"))
-    assert usual + (last - usual) / run["steps"] == pytest.approx(run["measured"], rel=0.1)
+def test_the_manuals_example_computed_by_hand() -> None:
+    """Four machines of eight GPUs, 25 Gbit/s, 2,000 MB and 400 ms; all times are in ms."""
+    found = compare(Job.of(4, 8, 2_000_000_000, 0.4, pcie=12e9), Speeds.of_link(25e9))
+    theirs, ours = found.horovod_fp16.step, found.default.step
+    assert "five levels" in found.default.name
+    for step, megabytes, transfer, hidden, codec, whole in (
+        (theirs, 1937.5, 659.6, 250.0, 0.0, 809.7),
+        (ours, 265.6, 90.4, 84.7, 89.3, 495.1),
+    ):
+        assert step.sent / 1e6 == pytest.approx(megabytes, rel=0.003)
+        terms = [1e3 * one for one in (step.transfer, step.hidden, step.codec, step.seconds)]
+        assert terms == pytest.approx([transfer, hidden, codec, whole], rel=0.003)
+    assert found.speedup(found.default) == pytest.approx(809.7 / 495.1, rel=0.003)
 
 
 def test_one_node_exchanges_nothing() -> None:
-    found = predict(Crossover(), Job.of(1, 4, 1 << 20, 0.1), LINK)
-    assert (found.sent, found.messages, found.waiting, found.memory) == (0, 0, 0, 0)
-
-
-def test_only_timings_that_the_method_allows_are_compared() -> None:
-    assert Study(Crossover(), job()).timings == ("atc", "awc")
-    assert Study(method_of("local_sgd"), job()).timings == ("atc",)
-    assert Study(DecentLaM(), job()).timings == ("atc",)
+    found = compare(Job.of(1, 4, 1 << 20, 0.1), LINK)
+    for step in (found.horovod.step, predict(Crossover(), Job.of(1, 4, 1 << 20, 0.1), LINK)):
+        assert (step.sent, step.seconds) == (0, 0.1)
+    assert found.speedup(found.default) == 1
 
 
 def test_timings_have_plain_names_and_a_wrong_one_is_refused() -> None:
-    study = Study(Crossover(), job())
-    assert study.predict(LINK, "blocking") == study.predict(LINK, "atc")
-    assert study.predict(LINK, "delayed") == study.predict(LINK, "awc")
+    for plain, papers in (("blocking", "atc"), ("delayed", "awc")):
+        assert predict(Crossover(), JOB, LINK, plain) == predict(Crossover(), JOB, LINK, papers)
     with pytest.raises(ConfigError, match="did you mean 'backward'"):
-        study.predict(LINK, "backwards")
+        predict(Crossover(), JOB, LINK, "backwards")
 
 
-@pytest.mark.parametrize(("name", "models"), [("crossover", 1.0), ("allreduce", 1.5)])
-@pytest.mark.parametrize("transfer", [0.01, 0.3, 0.6, 1.0, 5.0])
-def test_a_step_with_backward_is_forward_and_the_longer_of_backward_and_wire(
-    name: str, models: float, transfer: float
-) -> None:
-    planned = Job.of(4, 2, 40_000_000, 0.9, segments=1, largest=1 << 22)
-    study, speeds = Study(method_of(name), planned), Speeds(40e6 / transfer)
-    found, blocking = (study.predict(speeds, timing) for timing in ("backward", "blocking"))
-    bound = 0.3 + max(0.6, models * transfer)
-    assert found.timing == "backward"
-    assert bound < found.seconds <= 1.1 * bound
-    assert found.seconds < blocking.seconds + 1e-3
-    more = 20e6 if name == "crossover" else 15e6  # a prediction, or the means of three parts
-    assert (found.sent, found.memory) == (blocking.sent, blocking.memory + more)
-
-
-def test_latency_is_never_hidden_behind_backward() -> None:
-    planned = Job.of(4, 1, 1 << 16, 1.0)
-    for name, trips in (("crossover", 1), ("allreduce", 2)):
-        found = predict(method_of(name), planned, Speeds(1e9, 0.05), "backward")
-        assert found.waiting == pytest.approx(trips * 0.05, rel=0.05)
+@pytest.mark.parametrize(("name", "trips"), [("crossover", 1), ("allreduce", 2)])
+def test_latency_is_never_hidden_behind_backward(name: str, trips: int) -> None:
+    found = predict(method_of(name), Job.of(4, 1, 1 << 16, 1.0), Speeds(1e9, 0.05), "backward")
+    assert found.waiting == pytest.approx(trips * 0.05 + ROUND_OVERHEAD, rel=0.01)
 
 
 def test_what_cannot_overlap_with_backward_blocks() -> None:
-    for name in ("sgp", "local_sgd", "gossip_aga"):
-        study = Study(method_of(name), job())
-        assert study.predict(LINK, "backward") == study.predict(LINK, "atc")
-        assert "backward" not in study.all_timings
-    means = Study(GossipPGA(period=1), job())
-    assert means.predict(LINK, "backward").seconds == means.predict(LINK, "atc").seconds
+    for method in (*map(method_of, ("sgp", "local_sgd", "gossip_aga")), GossipPGA(period=1)):
+        assert predict(method, JOB, LINK, "backward").hidden == 0
 
 
-# Advice ----------------------------------------------------------------------------------------
-
-
-def advised(bits: float) -> str:
-    planned = Job.of(8, 4, 100_000_000, 0.5, largest=1 << 22)
-    found: list[Prediction] = []
-    for name in ("allreduce", "crossover"):
-        study = Study(method_of(name), planned)
-        found += [
-            study.predict(Speeds.of_link(bits), timing, wire)
-            for timing in study.timings
-            for wire in (None, "bfloat16")
-        ]
-    return advise(found).arguments
-
-
-def test_advice_changes_more_settings_for_slower_links() -> None:
-    assert [advised(bits) for bits in (100e9, 22e9, 4e9, 1e9)] == [
-        "method='allreduce'",
-        "method='crossover', timing='atc'",
-        "method='crossover', timing='awc'",
-        "method='crossover', timing='awc', wire_dtype='bfloat16'",
-    ]
-
-
-# The command -----------------------------------------------------------------------------------
-
-
-PLAN = ("plan", "--model-mb", "350", "--compute-ms", "120", "--method", "gossip_pga")
-
-
-def test_plan_prints_a_table_and_a_reason(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("COLUMNS", "50")  # a narrow terminal
-    assert main([*PLAN, "--nodes", "64", "--local", "8", "--bandwidth", "25gbit"]) == 0
-    output = capsys.readouterr().out
-    assert ["gossip_pga", "delayed"] in [line.split()[:2] for line in output.splitlines()]
-    assert "…" not in output, "a number was shortened"
-    assert "such a script: method='allreduce'" in " ".join(output.split())
-    assert "64 nodes of 8 ranks," in output
-    assert "\x1b" not in output, "output to a pipe has colours"
-
-
-@pytest.mark.release
-@pytest.mark.slow
-def test_plan_sorts_all_steps_and_explains_those_above_its_choice(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("COLUMNS", "1000")
-
-    def table(*more: str) -> tuple[list[list[str]], str]:
-        assert main(["plan", "--model-mb", "35", "--compute-ms", "20", "--device=cpu", *more]) == 0
-        rows, _, reasons = capsys.readouterr().out.partition("The best choice")
-        cells = [line.replace(" *", "*").split() for line in rows.splitlines()]
-        return [row for row in cells if row[1:] and row[1].rstrip("*") in TIMINGS], reasons
-
-    assert table()[0] == [], "the table is shown on request"
-    rows, reasons = table("--all")
-    assert len(rows) > 10
-    assert all((row[2] == "0") == (row[3] == "0") for row in rows)  # no bytes without messages
-    assert rows == sorted(rows, key=lambda row: float(row[6]))
-    assert "allreduce" in [row[0] for row in rows]
-    (chosen,) = [i for i, row in enumerate(rows) if "*" in row[1]]
-    assert f"method={rows[chosen][0]!r} (the row with *)" in reasons
-    assert "the nodes never agree" in reasons
-    assert all(f"{method} ({timing})" in reasons for method, timing, *_ in rows[:chosen])
-
-
-def test_plan_prints_json_and_reads_a_measured_cluster(
-    capsys: pytest.CaptureFixture[str], tmp_path: Any
-) -> None:
-    file = tmp_path / "bench.json"
-    cluster = Measured(6, 2, Speeds(1e8, 1e-3))
-    file.write_text(json.dumps({"cluster": cluster.plain()}))
-    assert Measured.read(file) == cluster
-    assert (
-        main([*PLAN, "--measured", str(file), "--latency", "30us", "--json", "--device=cpu"]) == 0
-    )
-    output = json.loads(capsys.readouterr().out)
-    assert output["cluster"] == Measured(6, 2, Speeds(1e8, 3e-5)).plain()
-    study = Study(GossipPGA(), Job.of(6, 2, 350_000_000, 0.12, largest=1 << 22))
-    expected = study.predict(Speeds(1e8, 3e-5), "awc").seconds
-    assert expected in [one["seconds"] for one in output["predictions"]]
+def test_a_gpu_under_keras_pays_for_the_cpus_codec_and_for_whole_copies() -> None:
+    method, job = method_of("rounded_allreduce"), Job.of(2, 1, 120_000_000, 0.1)
+    on_cpu = predict(method, job, LINK).codec
+    keras = predict(method, replace(job, pcie=12e9, keras=True), LINK).codec
+    assert keras == pytest.approx(on_cpu + 0.02)
+    assert predict(method, replace(job, pcie=12e9), LINK).codec < on_cpu / 4
 
 
 @pytest.mark.parametrize(
-    ("arguments", "says"),
+    ("nodes", "bits", "name"),
     [
-        (["--bandwidth", "25"], "such as 25gbit"),
-        (["--latency", "0us"], "such as 30us"),
-        (["--late", "often"], "such as 0.05,100ms"),
-        (["--nodes", "0"], "expected a whole number from 1"),
-        (["--method", "crosover"], "did you mean 'crossover'"),
-        (["--measured", "/nowhere"], "bench --json"),
+        (2, 1e9, "the 4-bit all-reduce"),
+        (4, 1e9, "the all-reduce in five levels (under 3 bits)"),
+        (32, 1e9, "the 7-bit all-reduce"),
+        (4, 400e9, "Horovod in fp16"),
     ],
 )
-def test_plan_refuses_by_name(
-    arguments: list[str], says: str, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert main([*PLAN, *arguments]) == 2
-    assert says in capsys.readouterr().err
+def test_the_default_has_only_the_bits_that_a_job_may_take(nodes, bits, name) -> None:
+    job = Job.of(nodes, 1, 500_000_000, 0.2, pcie=12e9)
+    assert compare(job, Speeds.of_link(bits)).default.name == name
+
+
+def drawn(seed: int) -> tuple[Job, Speeds]:
+    """Return a job and a link, from many orders of magnitude."""
+    draw = random.Random(seed)
+    nodes, ranks = draw.choice([2, 3, 4, 16, 32]), draw.choice([1, 8])
+    nbytes, compute = round(10 ** draw.uniform(5, 10.5)), 10 ** draw.uniform(-3, 1)
+    device = {"pcie": draw.choice([None, 12e9]), "keras": draw.random() < 0.25}
+    link = Speeds.of_link(10 ** draw.uniform(6, 11.5), 10 ** draw.uniform(-5, -1))
+    return Job.of(nodes, ranks, nbytes, compute, **device), link
+
+
+def steps_and_speedups(job: Job, link: Speeds) -> tuple[np.ndarray, np.ndarray]:
+    found = compare(job, link, optimizer="adaptive")
+    rows = [found.horovod, found.horovod_fp16, found.default, *found.gossip, found.sparse]
+    figures = [(one.step.seconds, found.speedup(one)) for one in rows if one]
+    return tuple(np.array(figures).T)
+
+
+def test_a_faster_link_never_predicts_a_slower_step() -> None:
+    for seed in range(200):
+        job, link = drawn(seed)
+        before, factor = steps_and_speedups(job, link)[0], 1 + 10 ** (seed % 4 - 3)
+        for faster in ({"bandwidth": factor * link.bandwidth}, {"latency": link.latency / factor}):
+            after = steps_and_speedups(job, replace(link, **faster))[0]
+            assert (after <= before * (1 + 1e-12)).all(), (seed, faster)
+
+
+@pytest.mark.parametrize("changed", ["bandwidth", "latency", "compute", "model"])
+def test_no_speedup_jumps(changed: str) -> None:
+    """One input grows a thousandfold, by 10 % at a time; no speed-up changes by more than 20 %.
+
+    The default's is never below 1.
+    """
+    for seed in range(6):
+        job, link = drawn(seed)
+        speedups = []
+        for factor in 1.1 ** np.arange(-36, 37):
+            if changed in ("bandwidth", "latency"):
+                case = job, replace(link, **{changed: factor * getattr(link, changed)})
+            elif changed == "compute":
+                case = replace(job, compute=factor * job.compute), link
+            else:
+                layout = Job.of(1, 1, round(factor * job.layout.nbytes), 0.0).layout
+                case = replace(job, layout=layout), link
+            speedups.append(steps_and_speedups(*case)[1])
+        assert np.abs(np.diff(np.log(speedups), axis=0)).max() < math.log(1.2), seed
+        assert min(one[2] for one in speedups) >= 1
 
 
 def test_units_are_converted() -> None:
@@ -372,9 +192,7 @@ def test_units_are_converted() -> None:
     assert [in_words(t) for t in (3e-5, 0.12, 2.5)] == ["30 µs", "120 ms", "2.5 s"]
 
 
-def test_a_method_that_cannot_be_planned_is_refused_again_although_courses_are_shared() -> None:
+def test_a_method_that_cannot_be_planned_on_so_many_nodes_is_refused() -> None:
     method = Gossip(Custom.from_matrix(np.full((4, 4), 0.25)))
-    job = Job.of(nodes=6, ranks=1, nbytes=34_000_000, compute=1.0)
-    for _ in range(2):
-        with pytest.raises(ConfigError):
-            Study(method, job).predict(Speeds.of_link(200e6))
+    with pytest.raises(ConfigError):
+        predict(method, Job.of(nodes=6, ranks=1, nbytes=34_000_000, compute=1.0), LINK)

@@ -12,8 +12,9 @@ from gossip_hvd.cli import main
 from gossip_hvd.costs import Job, Measured, Speeds, in_sites, predict
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import AllReduce, Crossover
+from gossip_hvd.tools.costs.prediction import ROUND_OVERHEAD
 
-FREE = {"latency": 1e-9, "mixing": 1e18, "message": 1e-18}
+FREE = {"latency": 1e-9, "mixing": 1e18}
 MODEL = "--model-mb 10 --compute-ms 300 --method crossover --json"
 
 
@@ -22,8 +23,8 @@ def speeds(inside: float) -> Speeds:
     return Speeds(1e7, **FREE, site=Speeds(inside, **FREE))
 
 
-def job(sizes: tuple[int, ...], inside: float, ranks: int = 1, **rest: object) -> Job:
-    return in_sites(Job.of(sum(sizes), ranks, 10**7, 0.3, **rest), sizes, speeds(inside))
+def job(sizes: tuple[int, ...], inside: float, ranks: int = 1) -> Job:
+    return in_sites(Job.of(sum(sizes), ranks, 10**7, 0.3), sizes, speeds(inside))
 
 
 @pytest.mark.parametrize("sizes", [(1, 1), (4, 4), (3, 5), (3, 3, 3)])
@@ -34,28 +35,14 @@ def test_one_copy_crosses_an_uplink_whatever_is_behind_it(sizes: tuple[int, ...]
         assert found.seconds == pytest.approx(0.3 + copies, rel=0.05)
 
 
-def test_a_slow_network_inside_a_site_costs_its_ring_and_its_gather() -> None:
-    ring, hidden, gather = 2 * 3 / 4 * 0.5, 0.3 * 2 / 3 * 15 / 16, 3 / 4 * 0.5
-    found = predict(Crossover(), job((2, 4), 2e7), speeds(2e7), "delayed")
+def test_a_slow_network_inside_a_site_costs_its_ring() -> None:
+    ring, hidden = 2 * 3 / 4 * 0.5, 0.3 * 2 / 3 * 15 / 16
     assert job((2, 4), 2e7).compute == pytest.approx(0.3 + ring - hidden)
-    assert found.seconds == pytest.approx(1.0 + gather, rel=1e-3)
-
-
-def test_a_site_gathers_a_mean_of_gradients_during_backward_in_a_whole_copy() -> None:
-    fast = replace(speeds(1e8), bandwidth=1e15)
-    sites, gather = job((4, 4), 1e8), 3 / 4 * 0.1
-    mean, gossip = (predict(one, sites, fast, "backward") for one in (AllReduce(), Crossover()))
-    assert gossip.waiting > gather > 10 * mean.waiting
-    assert mean.memory - predict(AllReduce(), sites, fast, "blocking").memory == pytest.approx(1e7)
 
 
 def test_the_link_of_a_single_machine_limits_its_uplink() -> None:
     slow = job((1, 1), 5e6)
-    assert predict(Crossover(), slow, speeds(5e6)).seconds == pytest.approx(2.3, rel=1e-3)
-
-
-def test_a_site_is_late_if_any_of_its_machines_is() -> None:
-    assert job((2, 2), 1e9, late=(0.1, 1.0)).late == pytest.approx((0.19, 1.0))
+    assert predict(Crossover(), slow, speeds(5e6)).seconds == pytest.approx(2.3 + ROUND_OVERHEAD)
 
 
 def test_sites_must_fit_the_job_and_the_speeds() -> None:

@@ -91,7 +91,7 @@ def test_info_and_bench_on_real_ranks(tmp_path: Path) -> None:
     report, end = json.JSONDecoder().raw_decode(done.out)
     assert [node["ranks"] for node in report["nodes"]] == [[0, 1], [2, 3]]
     assert "all exchange in pairs" in " ".join(done.out[end:].split())
-    assert "Cost in accuracy: " in " ".join(done.out[end:].partition("Recommended: ")[2].split())
+    assert main(*printed_commands(done.out[end:])) == 0
     assert "\x1b" not in done.out, "output to a pipe has colours"
     assert [done.err.count(f"[{part}/9] ") for part in range(1, 10)] == [1] * 9
     found = json.loads(file.read_text())
@@ -125,7 +125,6 @@ def test_bench_measures_between_and_inside_declared_sites(tmp_path: Path) -> Non
     assert "Inside a site: " in done.out
     cluster = Measured.read(file)
     assert (cluster.nodes, cluster.ranks, cluster.sites) == (3, 1, (2, 1))
-    assert "Recommended" not in done.out
     (command,) = printed_commands(done.out)
     assert main(command) == 0
     without_file = _plan_command(cluster, BenchOptions(nbytes=10**7), None)[3:]
@@ -156,9 +155,8 @@ def test_the_link_check_of_two_machines_and_every_command_that_it_prints(
     monkeypatch.chdir(tmp_path / "a")
     for text in texts:
         assert "A round trip takes" in text
-        assert "Recommended" not in text, "nobody has named a model"
         (command,) = printed_commands(text)
         plans.append(command)
     for command in plans:
         assert main(command) == 0, command
-        assert capsys.readouterr().out.startswith(("Use these 2 machines", "Stay on one machine"))
+        assert capsys.readouterr().out.startswith("The default trains")

@@ -9,7 +9,6 @@ from policy_run import BOTH, RECIPE, SHUFFLED, Run, link
 from repeats import repeats
 
 from gossip_hvd.auto.candidates import BF16, LOSSY, QUANTIZED, ExchangeConfig, candidates
-from gossip_hvd.auto.choices import suitable
 from gossip_hvd.auto.evidence import Evidence
 from gossip_hvd.auto.forecast import forecast
 from gossip_hvd.auto.policy import TRIAL, while_out_of_data
@@ -266,10 +265,10 @@ def test_a_delay_must_pay_for_the_further_steps_of_its_optimizer(monkeypatch):
 
 
 @pytest.mark.parametrize("nodes", [2, 3, 16, 17, 64])
-def test_one_peer_is_taken_on_as_many_nodes_as_plan_advises_it_for(nodes):
+def test_one_peer_is_taken_on_3_to_16_nodes(nodes):
     model = StepModel(0.25, 0.0, late=Lateness(0.25, 0.5, 0.4, 0.2, 0.08), nodes=nodes)
     config = forecast(candidates(RECIPE, Crossover(), nodes), model).config
-    assert config.has_one_peer == any(row.segments for row in suitable(nodes, late=True))
+    assert config.has_one_peer == (3 <= nodes <= 16)
 
 
 def test_a_join_breaks_off_the_trial_of_an_all_reduce_but_not_gossip():

@@ -43,7 +43,6 @@ def test_help_explains_every_argument_and_shows_an_example_on_one_line(
     [
         f"{PLAN} --model-mb nan",
         f"{PLAN} --compute-ms inf",
-        f"{PLAN} --segments 100000000",
         "peers --nodes 0",
         "peers --rounds -1",
         "info --ranks 1",
@@ -79,17 +78,14 @@ def test_a_file_that_cannot_be_written_is_named(
 
 def test_a_time_is_read_as_it_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([*PLAN.split(), "--latency", "30 µs"]) == 0
-    assert "30 µs" in capsys.readouterr().out
+    assert "30 µs" in " ".join(capsys.readouterr().out.split())
     assert main([*PLAN.split(), "--latency", "68.4 ms"]) == 0
-    assert "68.4 ms" in capsys.readouterr().out
+    assert "68.4 ms" in " ".join(capsys.readouterr().out.split())
 
 
 def test_json_has_no_infinity(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert main([*PLAN.split(), "--json"]) == 0
-    (found, *_) = strict(capsys.readouterr().out)["predictions"]
-    assert found["agreement"]["halved"] is None
     monkeypatch.setenv("GOSSIP_HVD_STALL_TIMEOUT", "never")
     monkeypatch.setenv("HOROVOD_STALL_CHECK_TIME_SECONDS", "10")
     assert main(["info", "--json"]) == 0
@@ -103,15 +99,15 @@ def test_json_has_no_infinity(
 def test_a_narrow_terminal_shows_the_columns_in_several_tables(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("COLUMNS", "60")
     assert main([*PLAN.split(), "--method", "post_local_sgd", "--model-mb", "350"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert max(map(len, lines)) <= 80
-    assert len([line for line in lines if line.startswith(" post_local_sgd  ")]) == 2
+    assert max(map(len, lines)) <= 60
+    assert len([line for line in lines if line.startswith(" post_local_sgd, blocking")]) == 2
     monkeypatch.delenv("COLUMNS")
     assert main([*PLAN.split(), "--method", "post_local_sgd", "--model-mb", "350"]) == 0
     lines = capsys.readouterr().out.splitlines()
-    assert len([line for line in lines if line.startswith(" post_local_sgd  ")]) == 1
+    assert len([line for line in lines if line.startswith(" post_local_sgd, blocking")]) == 1
 
 
 @pytest.mark.extended

@@ -1,26 +1,18 @@
-"""``plan`` opens with one verdict, and what it says to type is what ``run`` takes."""
+"""``plan`` opens with the default against Horovod in fp16, and shows terms that add up."""
 
-import argparse
 import json
 import re
-import shlex
 from pathlib import Path
 
 import pytest
 
-from gossip_hvd.adapter.options import choose
-from gossip_hvd.auto.choices import CHOICES
 from gossip_hvd.cli import main
-from gossip_hvd.methods import Sparse, method_of
-from gossip_hvd.tools.commands import run
-from gossip_hvd.tools.commands.plan_verdict import flags_of
-from gossip_hvd.tools.costs.one_machine import STEP_OVERHEAD
-from gossip_hvd.tools.costs.unequal_machines import UnequalMachines
+from gossip_hvd.costs import Job, Measured, Speeds, predict
+from gossip_hvd.methods import METHODS, GossipPGA
 
 ROOT = Path(__file__).parents[2]
+RACK = "--machines 4 --local 8 --bandwidth 25gbit --model-mb 5200 --optimizer adaptive"
 HOME = "--machines 2 --model-mb 500 --compute-ms 2000 --bandwidth 100mbit --round-trip 40ms"
-THIN = "--machines 2 --model-mb 440 --compute-ms 130 --bandwidth 1mbit --round-trip 50ms"
-RUN = "gossip_hvd run --meet HOST:PORT"
 
 
 @pytest.fixture
@@ -39,137 +31,105 @@ def flowing(text):
 
 
 @pytest.mark.prose
-def test_two_machines_shows_what_plan_prints_first(plan):
-    page = (ROOT / "docs/guide/anywhere.md").read_text(encoding="utf-8")
+@pytest.mark.parametrize("name", ["guide/anywhere.md", "reference/choosing.md"])
+def test_the_manual_shows_what_plan_prints(name, plan):
+    page = (ROOT / "docs" / name).read_text(encoding="utf-8")
     words, shown = re.search(
-        r"(?s)\ngossip_hvd plan (.*?)\n```\n\n```text\n(.*?)```", page
+        r"(?s)gossip_hvd plan ([^\n]*)\n```\n\n```text\n(.*?)```", page
     ).groups()
-    text = plan(words)
-    assert text.startswith(shown)
-    assert len(text.splitlines()) <= 24
+    assert flowing(shown) in flowing(plan(words))
+
+
+def test_it_opens_with_the_default_and_its_table_adds_up(plan):
+    text = plan(f"{RACK} --compute-ms 1500")
+    cells = [re.split(r"\s{2,}", line.strip()) for line in text.splitlines()]
+    rows = {name: [*map(float, rest)] for name, *rest in cells if len(rest) == 7 and name != "MB"}
+    assert [*rows][:4] == ["Horovod", "Horovod in fp16", "the default", "gossip"]
+    for _, transfer, latency, hidden, codec, step, _ in rows.values():
+        assert 1500 + transfer + latency - hidden + codec == pytest.approx(step, abs=2)
+    speedup = float(re.match(r"The default trains (.*) times as fast as Horovod in fp16", text)[1])
+    assert speedup == pytest.approx(rows["Horovod in fp16"][5] / rows["the default"][5], abs=0.01)
+    assert text.index("\nGossip ") < text.index("\nOne machine ")
     assert max(map(len, text.splitlines())) <= 80
+    assert "\x1b" not in text, "output to a pipe has colours"
 
 
-@pytest.mark.parametrize(
-    ("words", "command"),
-    [
-        (HOME, f"{RUN} --same-batch -- YOUR COMMAND"),
-        (f"{HOME} --bandwidth 100gbit", f"{RUN} --same-batch -- YOUR COMMAND"),
-        (f"{HOME} --speeds 1,1/3", f"{RUN} --same-batch -- YOUR COMMAND"),
-        (f"{HOME} --machines 4", f"{RUN} --machines 4 --same-batch -- YOUR COMMAND"),
-        (
-            f"{HOME} --compute-ms 50 --model-mb 5 --round-trip 1ms",
-            f"{RUN} --same-batch --recipe sparse -- YOUR COMMAND",
-        ),
-        (f"{HOME} --speeds 1,0.9 --batch-size 1", f"{RUN} --recipe sparse -- YOUR COMMAND"),
-        (
-            f"{HOME} --equal-gradients --bandwidth 400mbit",
-            f"{RUN} --recipe accurate --bits 4 -- YOUR COMMAND",
-        ),
-        (f"{HOME} --framework keras", None),
-        (THIN, None),
-    ],
-)
-def test_the_command_has_the_defaults_of_run_unless_they_do_not_fit(words, command, plan):
-    verdict = json.loads(plan(f"{words} --json --method none"))["verdict"]
-    text = plan(words)
-    assert verdict["command"] == command
-    assert flowing(text).startswith(verdict["reason"])
-    assert re.findall("gossip_hvd run.*", text) == ([command] if command else [])
+def test_equal_gradients_change_nothing_but_to_leave_out_gossip(plan):
+    words = f"{RACK} --compute-ms 1000 --json"
+    every, equal = (json.loads(plan(words + more)) for more in ("", " --equal-gradients"))
+    assert equal["predictions"] == every["predictions"][:3]
+    assert equal["verdict"]["speedup"] == every["verdict"]["speedup"] > 1.1
 
 
-@pytest.mark.parametrize("row", CHOICES, ids=lambda row: row.name)
-def test_run_makes_the_predicted_method_of_the_flags(row):
-    parser = argparse.ArgumentParser()
-    run.add_arguments(parser)
-    options = run._options(parser.parse_args(shlex.split(" ".join(flags_of(row)))))
-    assert options.pop("segments", None) == row.segments
-    method, chosen = choose(options.pop("method", None), options, lambda _: "")[:2]
-    expected = Sparse(compression_ratio="auto") if row.name == "sparse" else row.method
-    assert (method_of(method), chosen.wire_dtype) == (expected, row.wire_dtype)
-
-
-@pytest.mark.parametrize(("link", "ratio"), [("400mbit", 50), ("40mbit", 250), ("8mbit", 1000)])
-def test_the_ratio_follows_the_link_as_under_run(link, ratio, plan):
-    """500 MB at a ratio of 250 are 2 MB, which take 0.43 s of a step of 1 s at 40 Mbit/s."""
-    text = flowing(plan(f"{HOME} --bandwidth {link}"))
-    assert "--same-batch -- YOUR COMMAND" in text
-    assert f"at a compression ratio of {ratio}." in text
-
-
-def test_a_faster_link_gets_an_all_reduce_as_under_run(plan):
-    text = flowing(plan(f"{HOME} --bandwidth 10gbit"))
-    assert "--same-batch -- YOUR COMMAND" in text
-    assert "sparse" not in text
-
-
-def test_a_hidden_link_divides_the_step(plan):
-    verdict = json.loads(plan(f"{HOME} --json --method none"))["verdict"]
-    assert verdict["speedup"] == pytest.approx(2 / (1 + STEP_OVERHEAD), rel=0.1)
-
-
-def test_to_stay_comes_with_no_other_advice_and_its_remedies_work(plan):
-    text = flowing(plan(THIN))
-    assert text.startswith("Stay on one machine")
-    assert not re.search("Recommended|Use |Type this|Give it", text)
-    megabits, step = re.search(r"link of (\d+) Mbit/s, or .* takes ([\d.]+) s", text).groups()
-    assert plan(f"{THIN} --bandwidth {megabits}mbit").startswith("Use these")
-    assert plan(f"{THIN} --compute-ms {step}s").startswith("Use these")
-
-
-def test_a_machine_that_is_too_slow_is_named(plan):
-    text = flowing(
-        plan("--speeds 1,0.01,1 --batch-size 4 --model-mb 1 --compute-ms 500 --segments 1")
-    )
-    assert "They would pay without machine 1" in text
-
-
-def test_what_was_assumed_is_said(plan):
-    text = flowing(plan("--model-mb 50 --compute-ms 1000 --segments 1"))
-    assert "Training on 1 GPU in each machine" in text
-    assert "not given --machines (4), --bandwidth (10gbit), --round-trip (0.1ms)" in text
-    assert "host memory" in text
-    text = flowing(plan("--model-mb 50 --compute-ms 1000 --segments 1 --bandwidth 100mbit"))
-    assert "GPU memory" in text
-    assert "On a full GPU, copies add about 21.7 ms" in text  # 5.2 × 50 MB at 12 GB/s
-    text = flowing(plan(f"{HOME} --device CPU"))
-    assert "Training on CPUs." in text
-    assert "not given" not in text
-    assert "GPU memory" not in text
-
-
-def test_json_has_the_cluster_the_predictions_and_the_advice(plan):
-    found = json.loads(plan(f"{HOME} --json --method none"))
-    keys = "cluster model_bytes compute late pcie predictions advice one_machine choices speeds"
-    assert found.keys() == {*keys.split(), "verdict"}
-    of_one_machine = "is_faster speedup best_speedup steps_alone steps reason"
-    assert found["one_machine"].keys() == {*of_one_machine.split()}
-    thin = json.loads(plan(f"{THIN} --json --method none"))["advice"]
-    assert thin["arguments"] == "recipe='sparse'"
-    assert "or recipe='sparse'" not in thin["reason"]
-
-
-@pytest.mark.parametrize(
-    ("speeds", "batch", "part"),
-    [((1, 1 / 3), None, 3 / 4), ((3, 1), 12, 3 / 4), ((1, 0.1), 4, 10 / 4), ((1, 0.5), 1, None)],
-)
-def test_a_step_is_divided_in_whole_samples(speeds, batch, part):
-    assert UnequalMachines(speeds, batch).longest_part() == pytest.approx(part)
+def test_longer_steps_never_lower_the_gain_over_one_machine(plan):
+    times = (100, 300, 1000, 3000, 3500, 4000, 10_000)
+    found = [json.loads(plan(f"{RACK} --compute-ms {ms} --json"))["verdict"] for ms in times]
+    for gains in (
+        [one["speedup"] for one in found],
+        *([one["same_batch"][way] for one in found] for way in ("default", "sparse")),
+    ):
+        assert gains == sorted(gains)
+        assert gains[0] < 1 < gains[-1] < 4
 
 
 @pytest.mark.parametrize(
     ("words", "says"),
     [
-        ("", "expected --model-mb"),
-        ("--machines 2", "expected --model-mb"),
-        (f"{HOME} --device cpu --pcie 1GB/s", "--pcie"),
+        (f"{RACK} --compute-ms 1500", "Stay with the default."),
+        (f"{RACK} --compute-ms 1500", "calculated from GPU memory at 300 GB/s and PCIe at 12 GB/s"),
+        (f"{RACK} --compute-ms 1500 --framework keras", "from a CPU's core at 3 GB/s and PCIe"),
+        (f"{RACK} --compute-ms 1500 --bandwidth 800gbit", "the default keeps Horovod's."),
+        (f"{RACK} --compute-ms 9000 --bandwidth 10gbit", "a job may not try it."),
+        (f"{HOME} --machines 8 --bandwidth 200mbit", "pass these arguments, or method='auto'."),
+        (HOME, "That does not pay."),
+        (HOME, "times with --recipe sparse."),
+        (f"{HOME} --bandwidth 10gbit", "That pays."),
+        (f"{HOME} --bandwidth 100gbit --speeds 1,1/3", "compute 1.3 times the samples a second"),
+        (f"{HOME} --device CPU", "The codec's cost is that of a CPU's core"),
+        (f"{HOME} --machines 1", "One machine has no link to wait for"),
+        (f"{HOME} --compute-ms 0", "That does not pay."),
+        ("--model-mb 50 --compute-ms 1000", "given --machines (4), --bandwidth (10gbit), --round"),
     ],
 )
-def test_what_is_missing_or_contradictory_is_named(words, says, capsys):
+def test_what_it_says(words, says, plan):
+    assert says in flowing(plan(words))
+
+
+@pytest.mark.release
+def test_all_adds_every_method(plan):
+    rows = json.loads(plan(f"{HOME} --all --json"))["predictions"]
+    assert {one["method"] for one in rows} >= METHODS.keys()
+
+
+def test_json_has_the_predictions_for_a_measured_cluster(plan, tmp_path):
+    file = tmp_path / "bench.json"
+    file.write_text(json.dumps({"cluster": Measured(6, 2, Speeds(1e8, 1e-3)).plain()}))
+    model = "--model-mb 350 --compute-ms 120 --device cpu --method gossip_pga"
+    output = json.loads(plan(f"{model} --measured {file} --latency 30us --json"))
+    assert output["cluster"] == Measured(6, 2, Speeds(1e8, 3e-5)).plain()
+    expected = predict(GossipPGA(), Job.of(6, 2, 350_000_000, 0.12), Speeds(1e8, 3e-5), "delayed")
+    last = output["predictions"][-1]
+    assert (last["name"], last["seconds"]) == ("gossip_pga, delayed", expected.seconds)
+
+
+@pytest.mark.parametrize(
+    ("words", "says"),
+    [
+        ("", "expected --model-mb and --compute-ms, as in"),
+        ("--model-mb 5", "expected --compute-ms, as in"),
+        (f"{HOME} --device cpu --pcie 1GB/s", "--pcie"),
+        (f"{HOME} --bandwidth 25", "such as 25gbit"),
+        (f"{HOME} --round-trip 0us", "such as 30us"),
+        (f"{HOME} --machines 0", "expected a whole number from 1"),
+        (f"{HOME} --method crosover", "did you mean 'crossover'"),
+        (f"{HOME} --measured /nowhere", "bench --json"),
+        (f"{HOME} --speeds 1,0.5,1", "one for each of 2 machines"),
+        (f"{HOME} --late 0.05,100ms", "no longer takes --late. To see"),
+        (f"{HOME} --segments 4", "no longer takes --segments. Leave it out"),
+        (f"{HOME} --batch-size 8", "no longer takes --batch-size. Leave it out"),
+        (f"{HOME} --node-loss", "no longer takes --node-loss. Leave it out"),
+    ],
+)
+def test_what_is_missing_or_wrong_is_named(words, says, capsys):
     assert main(["plan", *words.split()]) == 2
     assert says in capsys.readouterr().err
-
-
-@pytest.mark.parametrize("words", ["--compute-ms 0", "--machines 1"])
-def test_nothing_is_advised_where_nothing_can_be_gained(words, plan):
-    assert plan(f"{HOME} {words}").startswith(("Stay on one machine", "One machine has nothing"))

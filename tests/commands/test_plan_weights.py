@@ -1,4 +1,4 @@
-"""``plan`` counts the weights that are trained, and says whether exact gradients may do."""
+"""``plan`` counts the weights that are trained."""
 
 from __future__ import annotations
 
@@ -33,17 +33,16 @@ def model(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("words", "count", "may_do"),
+    ("words", "count"),
     [
-        ("", 2 * 32000 * 1024 + 5 * 1024**2 + 1024, False),
-        ("--lora-rank 8", 8 * (2048 + 5120), True),
-        ("--lora-rank 8 --lora-targets q_proj,", 8 * 2048, True),
+        ("", 2 * 32000 * 1024 + 5 * 1024**2 + 1024),
+        ("--lora-rank 8", 8 * (2048 + 5120)),
+        ("--lora-rank 8 --lora-targets q_proj,", 8 * 2048),
     ],
 )
-def test_the_count_decides(words, count, may_do, model, capsys):
+def test_the_count_is_the_models_size(words, count, model, capsys):
     assert main(["plan", "--weights", f"{model}", "--json", *f"{LINK} {words}".split()]) == 0
-    found = json.loads(capsys.readouterr().out)["exact_gradients"]
-    assert (found["trainable_weights"], found["may_do"]) == (count, may_do)
+    assert json.loads(capsys.readouterr().out)["model_bytes"] == 4 * count
 
 
 def test_only_the_adapter_of_a_folder_counts(model, capsys):
@@ -51,8 +50,6 @@ def test_only_the_adapter_of_a_folder_counts(model, capsys):
     assert main(["plan", "--weights", f"{model}", *LINK.split()]) == 0
     text = " ".join(capsys.readouterr().out.split())
     assert "trains 16,384 weights" in text
-    assert "up to 1.7 times as fast" in text
-    assert "--same-batch -- YOUR COMMAND" in text
 
 
 @pytest.mark.parametrize(

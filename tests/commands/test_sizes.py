@@ -8,14 +8,11 @@ import tracemalloc
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 
 from gossip_hvd.cli import main
-from gossip_hvd.costs import Job, Measured, Speeds, Study
-from gossip_hvd.methods import METHODS, Gossip, GossipDiLoCo, method_of
-from gossip_hvd.tools.costs import agreement
-from gossip_hvd.tools.costs.rounds import Course
+from gossip_hvd.costs import Job, Measured, Speeds, predict
+from gossip_hvd.methods import METHODS, method_of
 
 PLAN = "plan --model-mb 35 --compute-ms 100"
 
@@ -31,7 +28,7 @@ def work(name: str, nodes: int) -> tuple[int, int]:
     tracemalloc.start()
     sys.setprofile(count)
     try:
-        Study(method_of(name), job).predict(Speeds.of_link(10e9))
+        predict(method_of(name), job, Speeds.of_link(10e9))
         return calls, tracemalloc.get_traced_memory()[1]
     finally:
         sys.setprofile(None)
@@ -47,20 +44,11 @@ def test_the_work_of_a_plan_is_linear_in_the_nodes(name: str) -> None:
     assert nbytes < 4000 * nodes
 
 
-@pytest.mark.parametrize("method", [GossipDiLoCo(period=2), Gossip(peers=40)], ids=str)
-def test_many_peers_at_once_agree_as_fast_as_one_by_one(method: Any, monkeypatch: Any) -> None:
-    found = [agreement.agreement(Course(method, 101))]
-    monkeypatch.setattr(agreement, "CROWD", 1000)
-    found.append(agreement.agreement(Course(method, 101)))
-    np.testing.assert_allclose(*([one.gap, one.halved, one.equal] for one in found), atol=1e-6)
-
-
 @pytest.mark.parametrize(
     ("asked", "limit"),
     [
         (f"{PLAN} --nodes 1000000", "to 100000"),
         (f"{PLAN} --local 1000000", "to 1024"),
-        (f"{PLAN} --nodes 20000 --segments 10000", "limit is 2,000,000"),
         ("peers --rounds 1000000", "limit is 10,000"),
         ("peers --method allreduce --nodes 5000", "limit is 1,000,000"),
         ("peers --method gossip_diloco --nodes 2000 --rounds 30", "limit is 1,000,000"),
@@ -97,11 +85,6 @@ def test_a_measured_file_has_the_same_limits(
     (path := tmp_path / "bench.json").write_text(json.dumps({"cluster": cluster}))
     assert main([*PLAN.split(), "--measured", str(path)]) == 2
     assert f"from 1 to {limit}" in capsys.readouterr().err
-
-
-def test_the_largest_model_is_planned_without_listing_its_messages() -> None:
-    job = Job.of(4, 1, 10**15, 0.1, segments=1, largest=1 << 20)
-    assert job.segments == ((10**15, -(-(10**15) // (1 << 20))),)
 
 
 def test_a_simulation_names_an_option_without_effect(capsys: pytest.CaptureFixture[str]) -> None:

@@ -18,7 +18,7 @@ from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import SGP, AllReduce, Crossover, GossipGraD, method_of
 from gossip_hvd.simulate import Simulation, VectorSimulation
-from gossip_hvd.tools.costs.loads import load_of
+from gossip_hvd.tools.costs.rounds import bytes_sent
 from gossip_hvd.topology.nodes import Cluster
 
 
@@ -103,9 +103,8 @@ def sent(simulation):
 def predicted(method, wire=None):
     """Bytes that all nodes send in a round, by the cost model."""
     job = Job.of(nodes=4, ranks=1, nbytes=4 * SIZE, compute=0.1)
-    plan = method.plan(method.start(4, len(job.segments), 0), 0, 0)
-    loads = [load_of(stage, job) for stage in plan.stages]
-    return 4 * sum(load.on_wire(load.sent, job, wire) for load in loads)
+    plan = method.plan(method.start(4, len(job.layout.segments), 0), 0, 0)
+    return 4 * sum(bytes_sent(stage, job, wire) for stage in plan.stages)
 
 
 def error(found, known):
@@ -188,7 +187,7 @@ def test_a_round_of_a_new_codec_is_saved_in_flight():
 
 def test_the_cost_model_predicts_the_steps_of_a_new_codec():
     job = Job.of(nodes=4, ranks=1, nbytes=64_000_000, compute=0.0)
-    speeds = Speeds(1e6, 0.0, mixing=1e15, message=0.0)
+    speeds = Speeds(1e6, 0.0, mixing=1e15)
     toy, exact = (predict(Crossover(), job, speeds, "atc", wire) for wire in ("toy", None))
     assert toy.seconds == pytest.approx(0.75 * exact.seconds, rel=1e-3)
 

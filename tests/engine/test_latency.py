@@ -47,7 +47,7 @@ def test_delayed_rounds_hide_the_latency_as_the_cost_model_says(rate, round_trip
     seconds = job.step_seconds()
     bound = nbytes / rate / (4 if wire_dtype else 1) + round_trip / 2
     assert seconds <= 1.2 * max(compute, bound)
-    speeds = Speeds(rate, round_trip / 2, mixing=1e15, message=0.0)
+    speeds = Speeds(rate, round_trip / 2, mixing=1e15)
     predicted = predict(method, Job.of(2, 1, nbytes, compute, 8), speeds, **options)
     assert predicted.seconds == pytest.approx(seconds, rel=0.15)
 

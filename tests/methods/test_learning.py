@@ -28,7 +28,7 @@ from gossip_hvd.methods import (
 )
 from gossip_hvd.methods.recipes import RECIPES, take_recipe
 from gossip_hvd.simulate import VectorSimulation
-from gossip_hvd.tools.costs.loads import load_of
+from gossip_hvd.tools.costs.rounds import bytes_sent
 from gossip_hvd.tools.simulation.optimizers import SGD, Adam, Optimizer
 from gossip_hvd.topology import Ring
 
@@ -138,8 +138,7 @@ def test_a_narrow_momentum_keeps_its_mean_and_its_use(width: str) -> None:
     np.testing.assert_allclose(*means, atol=1e-5)
     assert narrow.disagreement() < 1.2 * exact.disagreement()
     job = Job.of(nodes=8, ranks=1, nbytes=4 * ROW, compute=0.1, segments=1)
-    load = load_of(method.plan(method.start(8, 1, 0), 0, 0).stages[0], job)
-    predicted = load.on_wire(load.sent, job, wire)
+    predicted = bytes_sent(method.plan(method.start(8, 1, 0), 0, 0).stages[0], job, wire)
     assert predicted == WIDTHS["int8"].nbytes(ROW) + WIDTHS[width].nbytes(ROW)
     assert predicted < narrow.sent.mean() / 40 < 1.25 * predicted
 

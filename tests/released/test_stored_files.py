@@ -36,7 +36,7 @@ def test_observed_runs_and_measured_clusters_are_read(
         assert "SlowMo" in (folder / "report.html").read_text()
         assert record.paths_in(folder / "observed") == []
         assert main([*plan.split(), f"{folder}/bench.json"]) == 0
-        assert "2 nodes of 1 rank" in capsys.readouterr().out
+        assert "2 machines of 1 GPU" in capsys.readouterr().out
 
 
 @pytest.mark.prose

@@ -33,13 +33,11 @@ class Beat:
         seconds: of its exchange; 0 if there is none.
         peers: the distances to the nodes it receives from; empty for an exact mean of all nodes.
         hidden: whether it runs during the next step.
-        merging: seconds that a node needs to merge it, while nothing else happens.
     """
 
     seconds: float
     peers: frozenset[int] = frozenset()
     hidden: bool = False
-    merging: float = 0.0
 
 
 def sources_of(plan: Round) -> frozenset[int]:
@@ -67,12 +65,12 @@ def pace(beats: Sequence[Beat], compute: float, late: Seconds | None = None) -> 
             half = end
         local = end + compute + late[step]
         if beat.hidden:
-            end = np.maximum(local, arrived) + beat.merging
+            end = np.maximum(local, arrived)
             arrived = _latest(end, beat.peers) + beat.seconds
             continue
         end = np.maximum(local, arrived)
         if beat.seconds:
-            end = _latest(end, beat.peers) + beat.seconds + beat.merging
+            end = _latest(end, beat.peers) + beat.seconds
     return float(np.mean(end - half)) / (len(beats) - len(beats) // 2)
 
 

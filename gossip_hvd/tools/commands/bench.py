@@ -1,4 +1,4 @@
-"""``bench``: how fast the cluster is on which it is launched, and what to choose there."""
+"""``bench``: how fast the cluster is on which it is launched."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from gossip_hvd.tools.commands.arguments import (
 from gossip_hvd.tools.commands.tables import console, show
 from gossip_hvd.tools.costs.measured import Measured
 from gossip_hvd.tools.info.check import ENVIRONMENT
-from gossip_hvd.tools.measure.bench import NO_ADVICE, BenchOptions, BenchResults, measure
+from gossip_hvd.tools.measure.bench import BenchOptions, BenchResults, measure
 from gossip_hvd.tools.measure.team import Team
 from gossip_hvd.topology.nodes import Cluster
 from gossip_hvd.topology.sites import NONE
@@ -167,13 +167,12 @@ def _tell(report: BenchResults, asked: BenchOptions, file: Path | None) -> None:
         file.write_text(as_json(report.plain(), indent=2) + "\n", encoding="utf-8")
     _print_links(report)
     _print_steps(report)
-    if not asked.names_a_model:
-        console().print(
-            f"{NO_ADVICE} For a recommendation, run this with your own numbers: --model-mb is 4 "
-            "for each million parameters that you train, and --compute-ms is a step on one machine."
-        )
-        command = shlex.join(_plan_command(report.cluster, asked, file))
-        console().print(command, style="bold", soft_wrap=True)
+    console().print(
+        "To predict your training on these links, run this with your own numbers: --model-mb is 4 "
+        "for each million parameters that you train, and --compute-ms is a step on one machine."
+    )
+    command = shlex.join(_plan_command(report.cluster, asked, file))
+    console().print(command, style="bold", soft_wrap=True)
     for sentence in report.busy:
         console().print(f"Busy: {sentence}", style="bold red")
 
@@ -247,7 +246,7 @@ MOST = 16
 
 
 def _print_steps(report: BenchResults) -> None:
-    compute, out = report.job.compute, console()
+    compute = report.job.compute
     if report.steps:
         show(
             f"A step: {figure(report.job.layout.nbytes / 1e6)} MB of weights, {in_words(compute)} "
@@ -266,9 +265,6 @@ def _print_steps(report: BenchResults) -> None:
             ],
             texts=3,
         )
-    if report.advice:
-        out.print(f"Recommended: {report.advice.to_type}", style="bold")
-        out.print(f"{report.advice.about_auto} {report.advice.reason}".strip())
 
 
 def _rate(rate: float) -> str:

@@ -1,268 +1,234 @@
-"""The text with which ``plan`` opens: one verdict, what to type, and what the verdict rests on."""
+"""What ``plan`` prints: the default against Horovod in fp16, the terms, gossip, and one machine."""
 
 from __future__ import annotations
 
 import textwrap
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
+from functools import cached_property, partial
 from typing import Any
 
-from gossip_hvd.auto.choices import NODE_LOSS, Choice
-from gossip_hvd.auto.rule import TOLERANCE
-from gossip_hvd.methods import Sparse
-from gossip_hvd.quantities import amount, counted, figure, in_words
-from gossip_hvd.tools.commands.tables import console
-from gossip_hvd.tools.costs.cards import offloading_seconds
-from gossip_hvd.tools.costs.one_machine import STEP_OVERHEAD
-from gossip_hvd.tools.costs.speeds import PAYLOAD
-from gossip_hvd.tools.costs.verdict import FACTORS, Situation
+from gossip_hvd.auto.rule import BRIEF, TOLERANCE, is_notable
+from gossip_hvd.methods import Method
+from gossip_hvd.methods.plan import BACKWARD, DELAYED, of_method, plain_name
+from gossip_hvd.quantities import counted, figure, in_words
+from gossip_hvd.tools.commands.tables import console, show
+from gossip_hvd.tools.costs.comparison import Comparison, Exchange, compare, steps_alone
+from gossip_hvd.tools.costs.job import Job, in_sites
+from gossip_hvd.tools.costs.measured import Measured
+from gossip_hvd.tools.costs.prediction import GPU_MEMORY, Prediction, predict
+from gossip_hvd.tools.costs.speeds import Speeds
 
-WITHOUT_FLAG = "segments", "normalize", "levels"
-"""The arguments that ``run`` takes only by ``--option``."""
+PAYS = 1.1
+"""From this speed-up on, a change is advised; the prediction is no more exact."""
 
-LABEL, WIDTH = 10, 100
+COLUMNS = "", "sent\nMB", "transfer", "latency", "hidden", "codec", "step", "speed-\nup"
+
+LABEL, WIDTH = 13, 100
 """Characters of a paragraph's label, and of a whole line at most."""
 
 
 @dataclass(frozen=True)
 class Verdict:
-    """What ``plan`` says about a situation.
+    """What ``plan`` says about a job on some machines.
 
     Attributes:
-        situation: what the user has.
-        defaults: what the user has not said, each with the value that was taken and its option.
-        trainable: the number of trained weights, if they were counted.
-        node_loss: whether training must go on if machines are lost.
+        alone: the job with a node for each machine; it computes as long as the fastest one alone.
+        speeds: of the links.
+        sites: the machines of each site; empty without sites.
+        worth: the machines' summed speed, as a multiple of that of the fastest one.
+        optimizer: see ``compare``.
+        equal_gradients: the same.
+        methods: further ones for the table.
+        notes: sentences on what the user has left out, or what was counted in its place.
     """
 
-    situation: Situation
-    defaults: Sequence[str] = ()
-    trainable: int | None = None
-    node_loss: bool = False
+    alone: Job
+    speeds: Speeds
+    sites: tuple[int, ...]
+    worth: float
+    optimizer: str
+    equal_gradients: bool
+    methods: Sequence[Method]
+    notes: Sequence[str]
+
+    @cached_property
+    def own_batches(self) -> Comparison:
+        """The exchanges if each machine keeps its batch, as under Horovod."""
+        return self._compare(self.alone.compute)
+
+    @cached_property
+    def same_batch(self) -> Comparison | None:
+        """The same if the machines divide one machine's batch; None if ``run`` cannot do that."""
+        return None if self.alone.keras else self._compare(self.alone.compute / self.worth)
 
     @property
-    def pays(self) -> bool:
-        """Whether the machines are advised."""
-        return self._machines > 1 and self.situation.best.pays
-
-    @property
-    def headline(self) -> str:
-        """The verdict, in one sentence."""
-        if self._machines == 1:
-            return "One machine has nothing to exchange: give --machines 2 or more."
-        best = self.situation.best
-        bound = "up to" if best.same_batch else "about"  # Not all of a step falls with its rows.
-        times = f"{bound} {figure(best.speedup, 2)} times as fast"
-        one = "the fastest one alone" if self.situation.unequal else "one"
-        if self.pays:
-            return f"Use these {self._machines} machines: they train {times} as {one}."
-        return f"Stay on one machine: these {self._machines} would train {times} as {one}."
-
-    @property
-    def command(self) -> str | None:
-        """What to type on each machine; None if ``run`` is not advised."""
-        if not (self.pays and self.situation.suits_run):
-            return None
-        best = self.situation.best
-        words = ["gossip_hvd run --meet HOST:PORT"]
-        if self._machines > 2:
-            words.append(f"--machines {self._machines}")
-        if best.same_batch:
-            words.append("--same-batch")
-        flags = [] if self.situation.is_default(best) else flags_of(best.row)
-        return " ".join([*words, *flags, "-- YOUR COMMAND"])
-
-    def plain(self) -> dict[str, Any]:
-        """Return values for JSON."""
-        best = self.situation.best
-        return {
-            "pays": self.pays,
-            "speedup": best.speedup if self._machines > 1 else 1.0,
-            "same_batch": best.same_batch,
-            "arguments": best.row.text,
-            "command": self.command,
-            "reason": self.headline,
-        }
+    def over_one_machine(self) -> float:
+        """How many times sooner than one machine the default reaches a loss, with own batches."""
+        return steps_alone(self.worth) * self._over_one_step(self.own_batches.default)
 
     def print(self) -> None:
-        """Print the verdict, what to type, and one short paragraph for each reason."""
-        out = console()
-        out.print(self.headline, style="bold")
-        if self._machines == 1:
+        """Print the two sentences that matter most, the table, and a paragraph for each rival."""
+        out, found = console(), self.own_batches
+        if self.alone.nodes == 1:
+            out.print("One machine has no link to wait for: give --machines 2 or more.")
             return
-        if self.command:
-            out.print("Type this on each machine:\n")
-            out.print(f"    {self.command}", style="bold", soft_wrap=True)
-        elif self.pays:
-            out.print("Give these arguments to the script's DistributedOptimizer or attach:\n")
-            out.print(f"    {self.situation.advice.to_type}", style="bold", soft_wrap=True)
-        else:
-            out.print(self._remedies())
-        paragraphs = {"A step": self._step()}
-        if self.pays:
-            paragraphs["Batch"] = self._batch()
-            paragraphs["Accuracy"] = self._accuracy()
-            paragraphs["Memory"] = self._memory()
-            paragraphs["Horovod" if self.command else "Options"] = self._for_a_script()
-            paragraphs["Faults"] = self._after_a_loss()
-        paragraphs["Assumed"] = self._assumptions()
-        out.print()
+        speedup = figure(found.speedup(found.default), 3)
+        out.print(f"The default trains {speedup} times as fast as Horovod in fp16.", style="bold")
+        width = max(2 * LABEL, min(out.width, WIDTH))
+        fill = partial(textwrap.fill, width=width, break_on_hyphens=False)
+        out.print(f"{fill(self._steps())}\n\n{fill(self._job())}")
+        title = "In ms, step = computation + transfer + latency − hidden + codec:"
+        show(title, COLUMNS, self._rows())
+        paragraphs = {
+            "Gossip": self._gossip(),
+            "One machine": self._one_machine(),
+            "Same batch": self._dividing_a_batch(),
+            "Assumed": self._assumptions(),
+        }
         for label, text in paragraphs.items():
             if text:
-                out.print(_labelled(label, text, out.width))
+                out.print(fill(text, initial_indent=label.ljust(LABEL), subsequent_indent=" " * LABEL))
 
-    @property
-    def _machines(self) -> int:
-        return self.situation.flat.nodes
+    def plain(self) -> dict[str, Any]:
+        """Return values for JSON, in bytes and seconds."""
+        found, job, divided = self.own_batches, self.alone, self.same_batch
+        ways = {"default": divided.default, "sparse": divided.sparse} if divided else {}
+        return {
+            "verdict": {
+                "default": found.default.name,
+                "over_horovod_fp16": found.speedup(found.default),
+                "speedup": self.over_one_machine,
+                "pays": self.over_one_machine >= PAYS,
+                "same_batch": {name: self._over_one_step(one) for name, one in ways.items() if one},
+            },
+            "cluster": Measured(job.nodes, job.ranks, self.speeds, self.sites).plain(),
+            "model_bytes": job.layout.nbytes,
+            "compute": job.compute,
+            "pcie": job.pcie,
+            "predictions": [
+                {"name": name, **asdict(step), "seconds": step.seconds, "speedup": speedup}
+                for name, step, speedup in self._predictions()
+            ],
+        }
 
-    def _remedies(self) -> str:
-        """Say which single change would make the machines pay."""
-        situation = self.situation
-        found = []
-        fewer = situation.without_slowest()
-        if situation.unequal and fewer and fewer.best.pays:
-            found.append(f"without machine {situation.unequal.equal.slowest}")
-        if faster := next((one for one in situation.with_faster_links() if one.best.pays), None):
-            found.append(f"on a link of {_bit_rate(faster.speeds.bandwidth)}")
-        if longer := next((one for one in situation.with_longer_steps() if one.best.pays), None):
-            step = in_words(longer.flat.compute)
-            found.append(f"for a training with larger batches, whose step takes {step}")
-        if not found:
-            return (
-                f"Neither {FACTORS[-1]} times the bandwidth nor as many times the batch would help."
+    def _with(self, compute: float) -> Job:
+        """Return the job whose machines compute for so long; its nodes may be sites."""
+        job = replace(self.alone, compute=compute)
+        return in_sites(job, self.sites, self.speeds) if self.sites else job
+
+    def _compare(self, compute: float) -> Comparison:
+        job, equal = self._with(compute), self.equal_gradients
+        return compare(job, self.speeds, optimizer=self.optimizer, equal_gradients=equal)
+
+    def _over_one_step(self, exchange: Exchange) -> float:
+        return self.alone.compute / exchange.cost if exchange.cost else 1.0
+
+    def _predictions(self) -> list[tuple[str, Prediction, float | None]]:
+        """Return the table's rows; the steps that further methods need are not known."""
+        found, job = self.own_batches, self._with(self.alone.compute)
+        default = replace(found.default, name="the default")
+        exchanges = found.horovod, found.horovod_fp16, default, *found.gossip, found.sparse
+        rows: list[tuple[str, Prediction, float | None]]
+        rows = [(one.name, one.step, found.speedup(one)) for one in exchanges if one]
+        for method in self.methods:
+            steps = [predict(method, job, self.speeds, BACKWARD)]
+            if of_method(DELAYED) in method.timings:
+                steps.append(predict(method, job, self.speeds, DELAYED))
+            rows += [(f"{method.name}, {plain_name(one.timing)}", one, None) for one in steps]
+        return rows
+
+    def _rows(self) -> list[list[str]]:
+        return [
+            [
+                name,
+                figure(step.sent / 1e6),
+                *map(_ms, (step.transfer, step.latency, step.hidden, step.codec, step.seconds)),
+                "" if speedup is None else f"{speedup:.2f}",
+            ]
+            for name, step, speedup in self._predictions()
+        ]
+
+    def _steps(self) -> str:
+        default, baseline = self.own_batches.default, self.own_batches.horovod_fp16.step
+        text = f"The baseline is Horovod in fp16, with a step of {in_words(baseline.seconds)}."
+        if not default.arguments:
+            return f"{text} No all-reduce of ours is faster here, so the default keeps Horovod's."
+        text += f" The default's fastest choice is {default.name}"
+        text += f", with a step of {in_words(default.step.seconds)}."
+        if not is_notable(baseline.seconds - default.step.seconds, default.step.seconds):
+            text += (
+                f" To save under {TOLERANCE - 1:.0%} or {in_words(BRIEF)}, a job may not try it."
             )
-        return f"They would pay {', or '.join(found)}."
-
-    def _step(self) -> str:
-        best = self.situation.best
-        text = (
-            f"{in_words(self.situation.flat.compute)} on one machine, and "
-            f"{in_words(best.step.late + STEP_OVERHEAD)} on {self._machines}"
-        )
-        if not self.pays:
-            text += f" at best ({best.row.text})"
-        if not best.same_batch:
-            text += ", which need fewer steps"
-        sender = "site" if self.situation.sites else "machine"
-        text += f". Each {sender} sends {amount(best.step.sent)} in a step."
-        if self.trainable is not None:
-            text += f" The model trains {self.trainable:,} weights."
         return text
 
-    def _batch(self) -> str:
-        situation, best = self.situation, self.situation.best
-        if best.same_batch:
-            by_speed = " by their speeds" if situation.unequal else ""
-            return (
-                f"The machines divide the rows of each step{by_speed}, so your settings stay as "
-                "they are. You gain less if a step's time does not fall with its rows, as with "
-                "small batches on a GPU."
-            )
-        alone = situation.one_machine(best.row, best.step)
+    def _job(self) -> str:
+        job, speeds = self.alone, self.speeds
+        ranks = counted(job.ranks, "rank" if job.pcie is None else "GPU")
+        links = "links"
+        if speeds.site:
+            inside = figure(speeds.site.bandwidth / 1e6)
+            links = f"{len(self.sites)} sites with {inside} MB/s inside, and uplinks"
+        return (
+            f"{job.nodes} machines of {ranks}; {links} of {figure(speeds.bandwidth / 1e6)} MB/s "
+            f"and {in_words(speeds.latency)} one way; {figure(job.layout.nbytes / 1e6)} MB of "
+            f"weights, {figure(1e3 * self.own_batches.default.step.compute)} ms of computation."
+        )
+
+    def _gossip(self) -> str:
+        found = self.own_batches
+        if not found.gossip:
+            return "It is left out, since its nodes do not step with equal gradients."
+        best = min(found.gossip, key=lambda one: one.cost)
+        gain = found.default.cost / best.cost
+        advice = "Stay with the default."
+        if gain >= PAYS:
+            advice = "If your data are shuffled, pass these arguments, or method='auto'."
+        return (
+            f"At best, with {best.arguments}, it reaches the same loss {figure(gain, 2)} times as "
+            f"fast as the default. That counts {best.steps:.2f} times the steps, which small tasks "
+            f"have needed with --optimizer {self.optimizer}. {advice}"
+        )
+
+    def _one_machine(self) -> str:
+        machines, speedup = self.alone.nodes, self.over_one_machine
+        samples = self.worth * self._over_one_step(self.own_batches.default)
+        batches, one = "each keeps its batch", "one"
+        if self.worth < machines:
+            batches, one = "GOSSIP_HVD_SPEED sizes their batches", "the fastest one"
+        verdict = "That pays." if speedup >= PAYS else "That does not pay."
+        return (
+            f"If {batches}, these {machines} compute {figure(samples, 2)} times the samples a "
+            f"second of {one} with the default, and reach the same loss about "
+            f"{figure(speedup, 2)} times as fast, since on small tasks one machine has needed "
+            f"{figure(steps_alone(self.worth), 2)} times the steps. {verdict}"
+        )
+
+    def _dividing_a_batch(self) -> str:
+        if (found := self.same_batch) is None:
+            return ""
         text = (
-            f"The job's batch is {figure(alone.worth or alone.machines, 2)} times that of one "
-            f"machine. On three small tasks, one machine needed {alone.steps_alone:.2g} times the "
-            "steps of such a job. If your task gains in full from the larger batch, the speedup is "
-            f"{figure(alone.best_speedup, 2)}."
+            "If they divide one machine's batch, by run --same-batch, they are up to "
+            f"{figure(self._over_one_step(found.default), 2)} times as fast as one with the default"
         )
-        if self.command:
-            text += " An epoch gets fewer steps by itself; lower a fixed number of steps yourself."
-        if situation.unequal:
-            text += f" {situation.unequal.settings}"
-        return text
-
-    def _accuracy(self) -> str:
-        situation, best = self.situation, self.situation.best
-        name = best.row.text
-        text = ""
-        if ratio := best.row.arguments.get("compression_ratio"):
-            name = "the recipe"
-            text = f"run takes the sparse recipe, on this link at a compression ratio of {ratio}. "
-        text += f"Cost of {name}: {best.row.accuracy}."
-        steps = best.row.steps_on(situation.job.nodes, situation.optimizer)
-        if steps > 1:
-            text += f" The verdict counts {steps:.3g} times the steps."
-        exact = next(
-            one
-            for one in situation.proposals
-            if one.row.name == "allreduce" and one.same_batch == best.same_batch
-        )
-        if exact.row is best.row or not exact.pays:
-            return text
-        flags = flags_of(exact.row)
-        option = " ".join(flags) if self.command else exact.row.text
-        if exact.speedup * TOLERANCE >= best.speedup:
-            return f"{text} On this link, exact gradients ({option}) are as fast."
-        return f"{text} With exact gradients ({option}) the speedup is {figure(exact.speedup, 2)}."
-
-    def _memory(self) -> str:
-        host = f"Each process needs {amount(self.situation.best.step.memory)} more host memory"
-        job = self.situation.job
-        if job.pcie is None:
-            return f"{host}."
-        if self.situation.keras or not self.situation.best.row.method.needs.shared:
-            return f"{host}. GPU memory is not counted; see docs/reference/pytorch.md#gpus."
-        copies = in_words(offloading_seconds(job))
-        return (
-            f"{host}, and under 1 GB of GPU memory. The host's part moves to a GPU that has room. "
-            f"On a full GPU, copies add about {copies} to a step, which the verdict leaves out."
-        )
-
-    def _for_a_script(self) -> str:
-        """What to give to a script that ``run`` does not start, and what ``"auto"`` does there."""
-        script, advice = self.situation.for_script, self.situation.advice
-        if not self.command:
-            return advice.about_auto
-        if not script.pays:
-            return ""
-        return (
-            f"A Horovod script keeps each machine's batch. Give it {advice.to_type}, for a "
-            f"speedup of {figure(script.speedup, 2)}. {advice.about_auto}"
-        )
-
-    def _after_a_loss(self) -> str:
-        if not self.node_loss:
-            return ""
-        script = f"Start a script by `{NODE_LOSS.text}`, so that it goes on without lost machines."
-        return f"run goes on without lost machines. {script}" if self.command else script
+        if found.sparse and found.sparse.cost < found.default.cost:
+            speedup = figure(self._over_one_step(found.sparse), 2)
+            text += f", and up to {speedup} times with --recipe sparse"
+        return f"{text}."
 
     def _assumptions(self) -> str:
-        job = self.situation.flat
-        if job.pcie is None:
-            device = "Training on CPUs."
-        else:
-            device = (
-                f"Training on {counted(job.local, 'GPU')} in each machine, with PCIe at "
-                f"{job.pcie / 1e9:.3g} GB/s; no GPU was measured. Without GPUs, give --device cpu."
+        job, cpu = self.alone, f"a CPU's core at {figure(self.speeds.mixing / 1e9, 3)} GB/s"
+        codec = f"The codec's cost is that of {cpu}."
+        if job.pcie is not None:
+            encoder = cpu if job.keras else f"GPU memory at {figure(GPU_MEMORY / 1e9)} GB/s"
+            codec = (
+                f"Nothing was measured on a GPU: the codec's cost is calculated from {encoder} and "
+                f"PCIe at {figure(job.pcie / 1e9, 3)} GB/s. Without GPUs, give --device cpu."
             )
-        defaults = f" You have not given {', '.join(self.defaults)}." if self.defaults else ""
-        return f"{device}{defaults} Starting, evaluating and saving are not counted."
+        checks = "The job's checks give some models more bits, and so longer steps."
+        return " ".join([codec, checks, *self.notes])
 
 
-def flags_of(row: Choice) -> list[str]:
-    """Return the options of ``run`` that select a row of the table of choices."""
-    if row.name == Sparse.name:  # Its ratio follows the link.
-        return [f"--recipe {Sparse.name}"]
-    arguments = dict(row.arguments)
-    if "recipe" not in arguments:
-        arguments = {"method": row.method.name} | arguments
-    return [
-        f"--option {name}={value}"
-        if name in WITHOUT_FLAG
-        else f"--{name.replace('_', '-')} {value}"
-        for name, value in sorted(arguments.items(), key=lambda item: item[0] in WITHOUT_FLAG)
-    ]
-
-
-def _labelled(label: str, text: str, width: int) -> str:
-    """Return a paragraph that is indented beside its label."""
-    width = max(2 * LABEL, min(width, WIDTH))
-    first = label.ljust(LABEL)
-    return textwrap.fill(
-        text, width, initial_indent=first, subsequent_indent=" " * LABEL, break_on_hyphens=False
-    )
-
-
-def _bit_rate(bandwidth: float) -> str:
-    """The rate of a link that carries so many bytes of data in a second."""
-    return f"{figure(8 * bandwidth / PAYLOAD / 1e6, 2)} Mbit/s"
+def _ms(seconds: float) -> str:
+    milliseconds = max(0.0, 1e3 * seconds)  # A difference may round to below zero.
+    return f"{milliseconds:.{0 if milliseconds >= 100 else 1}f}"

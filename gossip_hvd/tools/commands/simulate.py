@@ -41,7 +41,7 @@ from gossip_hvd.tools.commands.arguments import (
 from gossip_hvd.tools.commands.problems import HIDDEN, PROBLEMS, choose
 from gossip_hvd.tools.commands.tables import console, show
 from gossip_hvd.tools.costs.job import Job
-from gossip_hvd.tools.costs.rounds import LONGEST, Course
+from gossip_hvd.tools.costs.rounds import rounds_of
 from gossip_hvd.tools.costs.speeds import Speeds
 from gossip_hvd.tools.simulation.clock import Clock
 from gossip_hvd.tools.simulation.curves import plot, require_matplotlib, write_csv, write_json
@@ -256,7 +256,7 @@ def _study(given: argparse.Namespace) -> SimulatedTraining:
         timing=given.timing,
         staleness=given.staleness,
         wire_dtype=given.wire_dtype,
-        clock=_clock(given, len(cluster.nodes), layout, method),
+        clock=_clock(given, len(cluster.nodes), layout),
         clip=given.clip,
         drift_correction=given.drift_correction and drift,
     )
@@ -281,23 +281,21 @@ def _require_size(nodes: int, method: Method, layout: Layout, slots: int) -> Non
     copies, segments = slots + len(method.arrays) + len(method.replicas) + 1, len(layout.segments)
     require_memory(copies * nodes * layout.nbytes, f"{nodes} nodes", "Give fewer --nodes.")
     if nodes * nodes * segments > TRANSFERS:
-        stages = (s for _, plan in Course(method, nodes).first(LONGEST) for s in plan.stages)
+        stages = (s for plan in rounds_of(method, nodes, 1) for s in plan.stages)
         peers = max((len(s.receives) for s in stages if s.rule == "mix"), default=0)
         what, remedy = "transfers in a round", "Give fewer --nodes, --segments or peers."
         require_at_most(nodes * segments * peers, TRANSFERS, what, remedy)
 
 
-def _clock(given: argparse.Namespace, nodes: int, layout: Layout, method: Method) -> Clock:
+def _clock(given: argparse.Namespace, nodes: int, layout: Layout) -> Clock:
     """The cluster's time, for the simulated model or for one of another size."""
     late = (0.0, 0.0) if given.late is None else chance_and_time(given.late)
-    job = Job(nodes, 1, layout, given.compute_ms / 1e3, late=late)
+    job = Job(nodes, 1, layout, given.compute_ms / 1e3)
     if given.model_mb is not None:
         nbytes, segments = round(given.model_mb * 1e6), len(layout.segments)
-        job = Job.of(nodes, 1, nbytes, job.compute, segments, late=late)
+        job = Job.of(nodes, 1, nbytes, job.compute, segments)
     speeds = Speeds.of_link(bits_per_second(given.bandwidth), seconds(given.latency))
-    return Clock(
-        job, speeds, wire_dtype=given.wire_dtype, seed=given.seed, lead=bool(method.needs.lead)
-    )
+    return Clock(job, speeds, wire_dtype=given.wire_dtype, seed=given.seed, late=late)
 
 
 def _method(name: str | Method, options: dict[str, Any]) -> Method:

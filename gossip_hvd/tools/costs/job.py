@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property, lru_cache
+from typing import Any
 
-from gossip_hvd.auto.rule import LATE_WAIT
+from gossip_hvd.auto.step_times.step_time import after_first_gradient, exposed
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.errors import ConfigError
+from gossip_hvd.tools.costs.speeds import Speeds
 
 NODES, RANKS = 100_000, 1024
 """The most nodes, and ranks of a node, that commands and files may name."""
-
-SAMPLE = 48
-"""The most segments whose rounds are planned for a prediction."""
 
 
 @dataclass(frozen=True)
@@ -26,11 +25,10 @@ class Job:
         layout: the model's tensors, all of one dtype, and its segments.
         compute: seconds of forward, backward and the optimizer's step, the node's own all-reduce
             included.
-        largest: bytes of the largest message with weights between nodes.
-        late: the probability that a node is late in a step, and by how many seconds.
         pcie: bytes per second between a rank's GPU and its host, each way; None without GPUs.
         sites: if the nodes are sites, the machines of each, and ``ranks`` are those of the
             smallest; see ``in_sites``.
+        keras: whether the program is one on Keras, whose tensors are copied and encoded by the CPU.
 
     Example:
         >>> from gossip_hvd.costs import Job
@@ -42,10 +40,9 @@ class Job:
     ranks: int
     layout: Layout
     compute: float
-    largest: int = 1 << 18
-    late: tuple[float, float] = (0.0, 0.0)
     pcie: float | None = None
     sites: tuple[int, ...] = ()
+    keras: bool = False
 
     def __post_init__(self) -> None:
         if self.nodes < 1 or self.ranks < 1:
@@ -54,70 +51,61 @@ class Job:
             )
         if self.pcie is not None and not self.pcie > 0:
             raise ConfigError(f"pcie={self.pcie}: expected bytes per second above 0, or None.")
-        if not (0 <= self.late[0] <= 1 and self.late[1] >= 0 and self.compute >= 0):
-            raise ConfigError(
-                f"compute={self.compute}, late={self.late}: expected seconds of 0 or more, and a "
-                "probability from 0 to 1."
-            )
+        if not self.compute >= 0:
+            raise ConfigError(f"compute={self.compute}: expected seconds of 0 or more.")
 
     @classmethod
     def of(
-        cls, nodes: int, ranks: int, nbytes: int, compute: float, segments: int = 16, **rest: object
+        cls, nodes: int, ranks: int, nbytes: int, compute: float, segments: int = 16, **rest: Any
     ) -> Job:
         """A job whose model has ``nbytes`` bytes of float32 weights in equal segments."""
         if nbytes < 4:
             raise ConfigError(f"a model of {nbytes} bytes: expected 4 or more.")
         layout = Layout.equal([Field("weights", "float32", nbytes // 4, 4)], segments)
-        return cls(nodes, ranks, layout, compute, **rest)  # type: ignore[arg-type]
-
-    def among(self, nodes: int) -> Job:
-        """The same job with another number of nodes."""
-        return replace(self, nodes=nodes)
+        return cls(nodes, ranks, layout, compute, **rest)
 
     @property
-    def has_late_nodes(self) -> bool:
-        """Whether a barrier would wait so long for them that fewer peers may pay."""
-        chance, delay = self.late
-        return delay * (1 - (1 - chance) ** self.nodes) > LATE_WAIT * self.compute
-
-    def in_one_segment(self) -> Job:
-        """The same job with ``segments="one"``."""
-        return replace(self, layout=Layout.equal(self.layout.fields, 1))
-
-    @property
-    def local(self) -> int:
-        """The ranks of one machine."""
-        return self.ranks // min(self.sites, default=1)
-
-    @property
-    def dtype(self) -> str:
-        """The model's dtype, as NumPy names it."""
-        return self.layout.fields[0].dtype
-
-    @property
-    def itemsize(self) -> int:
-        """Bytes of one weight."""
-        return self.layout.fields[0].itemsize
-
-    @cached_property
-    def segments(self) -> tuple[tuple[int, int], ...]:
-        """Bytes of each segment, and the messages in which one node sends it."""
-        uncut = self.layout.segment_grid({self.ranks}, max(1, self.layout.nbytes)).by_unit
-        sizes = [[cell.nbytes for cell in unit] for unit in uncut]
-        return tuple((sum(some), sum(-(-n // self.largest) for n in some)) for some in sizes)
+    def weights(self) -> float:
+        """How many the model has."""
+        return self.layout.nbytes / self.layout.fields[0].itemsize
 
 
-class _Sampled(Job):
-    """A job in which segment j also stands for j + SAMPLE, j + 2 SAMPLE, and so on."""
+def in_sites(job: Job, sites: Sequence[int], speeds: Speeds) -> Job:
+    """The same job with its machines in sites, each of which is one node behind its uplink.
 
-    @cached_property
-    def segments(self) -> tuple[tuple[int, int], ...]:
-        every = super().segments
-        groups = (every[first::SAMPLE] for first in range(min(SAMPLE, len(every))))
-        return tuple((sum(n for n, _ in some), sum(n for _, n in some)) for some in groups)
+    The machines of a site first average their gradients in a ring. The part of that which backward
+    does not hide is added to the job's computation.
 
+    Args:
+        job: its nodes are the machines, and it computes for as long as one of them alone.
+        sites: the number of machines of each site.
+        speeds: of the uplinks, with those inside a site as ``site``.
 
-@lru_cache(maxsize=16)
-def sampled(job: Job, largest: int) -> Job:
-    """The job for plans of at most ``SAMPLE`` segments, with all its bytes and messages."""
-    return _Sampled(job.nodes, job.ranks, job.layout, job.compute, largest, job.late, job.pcie)
+    Returns:
+        The job whose nodes are the sites.
+
+    Raises:
+        ConfigError: if the sites do not have the job's machines, or ``speeds`` has no ``site``.
+
+    Example:
+        >>> from gossip_hvd.costs import Job, Speeds, in_sites, predict
+        >>> from gossip_hvd.methods import Crossover
+        >>> speeds = Speeds.of_link(200e6, latency=0.01, site=Speeds.of_link(10e9))
+        >>> job = Job.of(nodes=8, ranks=1, nbytes=34_000_000, compute=1.0)
+        >>> round(predict(Crossover(), in_sites(job, (3, 5), speeds), speeds).seconds, 1)
+        2.5
+    """
+    if job.sites or sum(sites) != job.nodes or min(sites) < 1:
+        raise ConfigError(f"sites={sites!r:.50}: expected a division of {job.nodes} machines.")
+    if speeds.site is None:
+        raise ConfigError("in_sites: the speeds lack `site`, those of the links inside a site.")
+    most = max(sites)
+    ring = 2 * (most - 1) / most * job.layout.nbytes / speeds.site.bandwidth
+    waits = exposed(ring, 2 * (most - 1) * speeds.site.latency, after_first_gradient(job.compute))
+    return replace(
+        job,
+        nodes=len(sites),
+        ranks=job.ranks * min(sites),
+        compute=job.compute + waits,
+        sites=tuple(sites),
+    )

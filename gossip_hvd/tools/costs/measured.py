@@ -69,7 +69,7 @@ class Measured:
 _EXPECTED = "expected the output of `python -m gossip_hvd bench --json`."
 
 
-_NUMBERS = ("bandwidth", "latency", "mixing", "message")
+_NUMBERS = ("bandwidth", "latency", "mixing")
 
 
 def _plain(speeds: Speeds) -> dict[str, Any]:

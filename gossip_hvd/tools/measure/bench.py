@@ -11,15 +11,12 @@ from typing import Any, NamedTuple
 
 from gossip_hvd import __version__
 from gossip_hvd.adapter.options import EngineOptions
-from gossip_hvd.auto.choices import suitable
 from gossip_hvd.job.sites import hosts_of
 from gossip_hvd.methods import method_of
-from gossip_hvd.methods.plan import BACKWARD, PAPERS
-from gossip_hvd.tools.costs.advice import Advice, among, recommend
-from gossip_hvd.tools.costs.job import Job
+from gossip_hvd.methods.plan import BACKWARD
+from gossip_hvd.tools.costs.job import Job, in_sites
 from gossip_hvd.tools.costs.measured import Measured
-from gossip_hvd.tools.costs.prediction import Prediction, Study
-from gossip_hvd.tools.costs.sites import in_sites
+from gossip_hvd.tools.costs.prediction import Prediction, predict
 from gossip_hvd.tools.costs.speeds import Speeds
 from gossip_hvd.tools.measure.busy import Usage, busy_since, sharing
 from gossip_hvd.tools.measure.links import (
@@ -36,8 +33,6 @@ from gossip_hvd.topology.sites import written
 
 TRANSFER, LARGEST = 0.25, 100_000_000
 """Seconds that the transfer takes of a model that the user does not name, and its most bytes."""
-
-NO_ADVICE = "Which method to choose depends on the size of your model and the time of its step."
 
 
 class Candidate(NamedTuple):
@@ -81,11 +76,6 @@ class BenchOptions:
     segments: int = 8
     find_sites: bool = True
 
-    @property
-    def names_a_model(self) -> bool:
-        """Whether both the size of the model and the time of its step are the user's."""
-        return self.nbytes is not None and self.compute is not None
-
 
 @dataclass(frozen=True)
 class BenchResults:
@@ -99,7 +89,6 @@ class BenchResults:
         slow: sentences about slow nodes and links.
         job: the model and the computation.
         steps: each prediction, and the seconds that were measured.
-        advice: for this job; None if the user has named no model, and no step was measured.
         busy: sentences about machines on which other programs computed meanwhile.
         sites: their declaration; empty on a flat network. With sites, they are the nodes.
         by_bandwidth: whether simultaneous transfers have shown them; a job must then be told.
@@ -112,7 +101,6 @@ class BenchResults:
     slow: Sequence[str]
     job: Job
     steps: Sequence[tuple[Prediction, float]]
-    advice: Advice | None
     busy: Sequence[str] = ()
     sites: str = ""
     by_bandwidth: bool = False
@@ -144,10 +132,6 @@ class BenchResults:
                 }
                 for found, seconds in self.steps
             ],
-            "advice": {
-                "arguments": self.advice.arguments if self.advice else "",
-                "reason": self.advice.reason if self.advice else NO_ADVICE,
-            },
         }
 
     @property
@@ -181,24 +165,22 @@ def measure(
     speeds = cluster.speeds
     nbytes = asked.nbytes or min(LARGEST, round(speeds.bandwidth * TRANSFER))
     compute = nbytes / speeds.bandwidth if asked.compute is None else asked.compute
-    largest = EngineOptions().largest
-    job = Job.of(cluster.nodes, cluster.ranks, nbytes, compute, asked.segments, largest=largest)
+    job = Job.of(cluster.nodes, cluster.ranks, nbytes, compute, asked.segments)
     if cluster.sites:  # The measured steps have no average of gradients.
         job = replace(in_sites(job, cluster.sites, speeds), compute=compute)
-    predictions = [_predicted(choice, job, speeds) for choice in asked.choices]
     steps: list[tuple[Prediction, float]] = []
-    for choice, found in zip(asked.choices if asked.steps else (), predictions, strict=False):
+    for choice in asked.choices if asked.steps else ():
         tell(f"[{len(steps) + 2}/{parts}] steps of {', '.join(filter(None, choice))}")
-        options = EngineOptions(timing=found.timing, wire_dtype=choice.wire_dtype)
         method = method_of(choice.method)
+        found = predict(method, job, speeds, choice.timing, choice.wire_dtype)
+        options = EngineOptions(timing=found.timing, wire_dtype=choice.wire_dtype)
         seconds = measure_step(team, method, job.layout, compute, options, asked.steps)
         steps.append((found, seconds))
     slow = findings(links.rates, names) + slow if hosts > 1 else []  # memory is no network
-    advice = _advice(job, speeds, steps) if steps or asked.names_a_model else None
     busy = busy_since(before, team)
     sites = written(team.cluster.nodes, hosts_of(team.world)) if cluster.sites else ""
     return BenchResults(
-        cluster, names, hosts == 1, links, slow, job, steps, advice, busy, sites, bool(divided)
+        cluster, names, hosts == 1, links, slow, job, steps, busy, sites, bool(divided)
     )
 
 
@@ -214,7 +196,7 @@ def _cluster(team: Team, links: LinkSpeeds) -> tuple[Measured, list[str]]:
     """Measure the processors and the links inside sites; also returns the slow ones of these."""
     factor, machines = sharing(team), team.of_machines
     usual = Speeds(links.bandwidth, links.latency)
-    speeds = replace(usual, mixing=usual.mixing / factor, message=usual.message * factor)
+    speeds = replace(usual, mixing=usual.mixing / factor)
     sizes, slow = tuple(map(len, team.cluster.machines)), []
     site = speeds if sizes else None  # If each site is one machine, its link is its uplink.
     if max(sizes, default=1) > 1:
@@ -226,27 +208,6 @@ def _cluster(team: Team, links: LinkSpeeds) -> tuple[Measured, list[str]]:
     return Measured(
         len(nodes.nodes), max(nodes.node_sizes), replace(speeds, site=site), sizes
     ), slow
-
-
-def _predicted(choice: Candidate, job: Job, speeds: Speeds) -> Prediction:
-    return Study(method_of(choice.method), job).predict(speeds, choice.timing, choice.wire_dtype)
-
-
-def _advice(job: Job, speeds: Speeds, steps: Sequence[tuple[Prediction, float]]) -> Advice:
-    """Among the rows of the table of choices that were measured; without any, from predictions."""
-    measured = {
-        (method_of(one.method), one.timing, one.wire_dtype): replace(
-            one, seconds=seconds, late=seconds, waiting=one.waiting + seconds - one.seconds
-        )
-        for one, seconds in steps
-    }
-    rows = [
-        (row, step)
-        for row in suitable(job.nodes)
-        for key, step in measured.items()
-        if key == (row.method, PAPERS.get(row.timing, row.timing), row.wire_dtype)
-    ]
-    return among(rows, job.nodes) if rows else recommend(job, speeds)
 
 
 def _names(team: Team) -> list[str]:

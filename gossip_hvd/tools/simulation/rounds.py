@@ -428,7 +428,7 @@ class VectorRounds:
         self.sent += posted.sent
         if self.clock is not None:
             busiest = posted.plans[int(posted.sent.argmax())]
-            self.clock.posted(busiest, posted.links, late=late, early=early)
+            self.clock.posted(posted.turn.method, busiest, posted.links, late=late, early=early)
             if not late:
                 self.clock.merged(posted.turn.number)
 
