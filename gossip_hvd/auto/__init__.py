@@ -14,7 +14,6 @@ agreed on. The engine knows a tuner only as its base class, ``engine/fixed_optio
     findings.py, evidence.py      what they have found
     ratio_policy.py, ratio_tuner.py   ``compression_ratio="auto"``
     last_resort.py                when a trainer takes the sparse recipe
-    forecast.py                   the same policy on predicted steps, for ``plan`` and notices
     saved_choice.py               the choice in a checkpoint
     announcer.py, messages.py, savings.py   what the user is told
 """

@@ -5,12 +5,11 @@ from __future__ import annotations
 from random import Random
 
 import pytest
-from policy_run import BOTH, RECIPE, SHUFFLED, Run, link
+from policy_run import BOTH, RECIPE, SHUFFLED, Run, forecast, link
 from repeats import repeats
 
 from gossip_hvd.auto.candidates import BF16, LOSSY, QUANTIZED, ExchangeConfig, candidates
 from gossip_hvd.auto.evidence import Evidence
-from gossip_hvd.auto.forecast import forecast
 from gossip_hvd.auto.policy import TRIAL, while_out_of_data
 from gossip_hvd.auto.step_times.measurements import Lateness
 from gossip_hvd.auto.step_times.step_time import StepModel
@@ -255,7 +254,7 @@ def test_only_timings_of_the_method_are_candidates():
 
 def test_a_delay_must_pay_for_the_further_steps_of_its_optimizer(monkeypatch):
     def chosen(model):
-        return forecast(candidates(ExchangeConfig("auto", None), Crossover(), 2), model).config[0]
+        return forecast(candidates(ExchangeConfig("auto", None), Crossover(), 2), model)[0]
 
     model = StepModel(1.0, 0.12)
     assert chosen(model) == "delayed"
@@ -267,7 +266,7 @@ def test_a_delay_must_pay_for_the_further_steps_of_its_optimizer(monkeypatch):
 @pytest.mark.parametrize("nodes", [2, 3, 16, 17, 64])
 def test_one_peer_is_taken_on_3_to_16_nodes(nodes):
     model = StepModel(0.25, 0.0, late=Lateness(0.25, 0.5, 0.4, 0.2, 0.08), nodes=nodes)
-    config = forecast(candidates(RECIPE, Crossover(), nodes), model).config
+    config = forecast(candidates(RECIPE, Crossover(), nodes), model)
     assert config.has_one_peer == (3 <= nodes <= 16)
 
 

@@ -6,10 +6,10 @@ from collections import Counter
 
 import numpy as np
 import pytest
+from policy_run import forecast
 
 from benchmarks.delays import delays
 from gossip_hvd.auto.candidates import ExchangeConfig, candidates
-from gossip_hvd.auto.forecast import forecast
 from gossip_hvd.auto.policy import TRIAL
 from gossip_hvd.auto.step_times.measurements import Processor, RankSamples, StepSample
 from gossip_hvd.auto.step_times.round_timer import KEPT
@@ -51,7 +51,7 @@ def chosen(multiples, transfer=0.0, **more):
     late = lateness(multiples, **more)
     compute = late.compute if late else STEP
     model = StepModel(compute, transfer, hidden=0.6 * STEP, nodes=NODES, late=late)
-    return forecast(CHOICES, model).config
+    return forecast(CHOICES, model)
 
 
 def noise(sigma, steps, seed):

@@ -6,8 +6,8 @@ from itertools import groupby
 
 from gossip_hvd.auto.candidates import ExchangeConfig, HostLibrary, candidates
 from gossip_hvd.auto.evidence import Evidence
-from gossip_hvd.auto.policy import PolicyState, Review, update
-from gossip_hvd.auto.step_times.measurements import RoundTimes
+from gossip_hvd.auto.policy import TRIAL, PolicyState, Review, update
+from gossip_hvd.auto.step_times.measurements import RecentSteps, RoundTimes
 from gossip_hvd.auto.step_times.step_time import StepModel, after_first_gradient
 from gossip_hvd.auto.step_times.step_window import StepWindow
 from gossip_hvd.methods import Crossover
@@ -23,6 +23,17 @@ def link(compute, transfer, **more):
 
 def name_of(config):
     return config.method or " ".join(filter(None, config[:3]))
+
+
+def forecast(configs, model):
+    """Return the candidate that is kept if each trial measures just what the model predicts."""
+    state = PolicyState.start(configs)
+    while not state.is_settled:
+        step = model.punctual_step(state.present)
+        waited = (step - model.compute) / model.part
+        steps = RecentSteps(step, model.compute, (waited,), TRIAL, model.hidden, part=model.part)
+        state = update(state, Review(steps, model, SHUFFLED))
+    return state.kept
 
 
 class Run:

@@ -88,7 +88,9 @@ class Verdict:
         }
         for label, text in paragraphs.items():
             if text:
-                out.print(fill(text, initial_indent=label.ljust(LABEL), subsequent_indent=" " * LABEL))
+                out.print(
+                    fill(text, initial_indent=label.ljust(LABEL), subsequent_indent=" " * LABEL)
+                )
 
     def plain(self) -> dict[str, Any]:
         """Return values for JSON, in bytes and seconds."""
