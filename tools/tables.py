@@ -60,7 +60,7 @@ BANDS = {
         "the same in fp16, or our all-reduce in 7 bits",
         "nothing",
     ),
-    "int4": Band(3, "the all-reduce in 7 or 4 bits", 'gossip with `recipe="auto"`, by a little'),
+    "int4": Band(3.5, "the all-reduce in 7 or 4 bits", 'gossip with `recipe="auto"`, by a little'),
     "sparse": Band(
         math.inf,
         "the all-reduce in five levels; from about 6 on, gossip in 4 bits, and a delay, "

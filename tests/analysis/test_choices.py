@@ -90,8 +90,8 @@ def test_what_a_row_says_to_type_is_what_is_predicted(row: Choice) -> None:
         (0.2, "Horovod's all-reduce", "Horovod's all-reduce"),
         (0.6, "Horovod's all-reduce in fp16", "in fp16"),
         (1.4, "the 7-bit all-reduce", "in 7 bits"),
-        (2.7, "the 4-bit all-reduce", "in 7 or 4 bits"),
-        (3.4, "the all-reduce in five levels (under 3 bits)", "the all-reduce in five levels"),
+        (3.4, "the 4-bit all-reduce", "in 7 or 4 bits"),
+        (4.0, "the all-reduce in five levels (under 3 bits)", "the all-reduce in five levels"),
         (8.0, "gossip in 4 bits with a delay", "gossip in 4 bits, and a delay"),
     ],
 )

@@ -73,7 +73,7 @@ class Verdict:
         if self.alone.nodes == 1:
             out.print("One machine has no link to wait for: give --machines 2 or more.")
             return
-        speedup = figure(found.speedup(found.default), 3)
+        speedup = f"{found.speedup(found.default):.2f}"
         out.print(f"The default trains {speedup} times as fast as Horovod in fp16.", style="bold")
         width = max(2 * LABEL, min(out.width, WIDTH))
         fill = partial(textwrap.fill, width=width, break_on_hyphens=False)
@@ -188,8 +188,8 @@ class Verdict:
             advice = "If your data are shuffled, pass these arguments, or method='auto'."
         return (
             f"At best, with {best.arguments}, it reaches the same loss {figure(gain, 2)} times as "
-            f"fast as the default. That counts {best.steps:.2f} times the steps, which small tasks "
-            f"have needed with --optimizer {self.optimizer}. {advice}"
+            f"fast as the default. That counts {best.steps:.2f} times the steps, as estimated from "
+            f"small tasks for --optimizer {self.optimizer}. {advice}"
         )
 
     def _one_machine(self) -> str:
@@ -202,8 +202,8 @@ class Verdict:
         return (
             f"If {batches}, these {machines} compute {figure(samples, 2)} times the samples a "
             f"second of {one} with the default, and reach the same loss about "
-            f"{figure(speedup, 2)} times as fast, since on small tasks one machine has needed "
-            f"{figure(steps_alone(self.worth), 2)} times the steps. {verdict}"
+            f"{figure(speedup, 2)} times as fast, if one machine needs "
+            f"{figure(steps_alone(self.worth), 2)} times the steps, as on small tasks. {verdict}"
         )
 
     def _dividing_a_batch(self) -> str:
