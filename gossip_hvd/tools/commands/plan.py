@@ -73,7 +73,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--framework",
         choices=("pytorch", "keras"),
-        help="of the program; by default PyTorch",
+        help="keras means Keras on TensorFlow (default pytorch)",
     )
     add(
         "--optimizer",

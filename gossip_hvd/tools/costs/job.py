@@ -28,7 +28,7 @@ class Job:
         pcie: bytes per second between a rank's GPU and its host, each way; None without GPUs.
         sites: if the nodes are sites, the machines of each, and ``ranks`` are those of the
             smallest; see ``in_sites``.
-        keras: whether the program is one on Keras, whose tensors are copied and encoded by the CPU.
+        keras: whether it is Keras on TensorFlow, whose tensors are copied and encoded by the CPU.
 
     Example:
         >>> from gossip_hvd.costs import Job
