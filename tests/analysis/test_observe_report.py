@@ -269,7 +269,7 @@ def test_the_largest_cost_comes_first_with_a_suggestion(tmp_path: Path, how, mod
 )
 def test_habits_that_lengthen_the_waits_are_named(tmp_path: Path, model, step, words) -> None:
     run = replace(made(tmp_path), models={"m": MODEL | model})
-    for its in run.ranks.values():
+    for its in [*run.ranks.values()][: 1 if "blocked_by" in step else NODES]:
         its.steps["m"] = [replace(one, **step) for one in its.main]
     found = [text for text, _ in list(Report(run).sentences())[1:] if "backward" in text]
     assert [words in text for text in found] == ([True] if words else [])

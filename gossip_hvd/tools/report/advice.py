@@ -57,8 +57,10 @@ def causes_of_waits(run: Run) -> Iterator[str]:
     model = run.first_model
     if "exchange" in model and model.get("timing") != "backward":
         return
-    causes = Counter(step.blocked_by for step in steps if step.blocked_by)
-    if 2 * causes.total() > len(steps):
+    of_ranks = (Counter(step.blocked_by for step in its.timed) for its in run.ranks.values())
+    causes = min(of_ranks, key=lambda one: one[""] / one.total() if one else 1.0)
+    if 2 * causes[""] < causes.total():  # One rank that blocks is enough to hold up its peers.
+        del causes[""]
         yield f"Most steps do not overlap with backward, since {causes.most_common(1)[0][0]}."
     elif model.get("timing") == "atc" and not why_it_blocks(_method_in(model)):
         yield (

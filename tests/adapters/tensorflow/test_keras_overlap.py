@@ -190,7 +190,7 @@ def test_global_clipping_overlaps_and_resumes_exactly(me: Rank) -> None:
 
 @pytest.mark.release
 @on_ranks(on(BOTH, [SIBLINGS]))
-def test_a_loop_that_clips_by_itself_is_right_and_told_once(me: Rank) -> None:
+def test_a_loop_that_clips_by_itself_is_right_and_records_the_cause(me: Rank) -> None:
     def clip(gradients):
         if backend() == "tensorflow":
             import tensorflow as tf
@@ -209,7 +209,7 @@ def test_a_loop_that_clips_by_itself_is_right_and_told_once(me: Rank) -> None:
                 step()
             found.append(values(model))
     np.testing.assert_allclose(*found, atol=1e-6)
-    assert "global_clipnorm" in causes[-1]
+    assert any("global_clipnorm" in last for last in me.gather(causes[-1]))
 
 
 @pytest.mark.release
