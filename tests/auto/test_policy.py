@@ -175,7 +175,8 @@ def test_gossip_that_escapes_late_machines_is_not_interrupted_for_a_trial_of_fp1
 
 
 def test_if_the_first_steps_show_few_stalls_gossip_begins_soon_after_later_ones_show_more():
-    run = Run(link(0.32, 0.001, nodes=16, late=STALLS.scaled(0.6)), evidence=Evidence())
+    late = Lateness(STALLS.compute, *(0.6 * wait for wait in STALLS[1:]))
+    run = Run(link(0.32, 0.001, nodes=16, late=late), evidence=Evidence())
     run.extra = lambda one: 0.05 * (one.method == "allreduce")
     assert run.train(24).order == ["host", "allreduce", "host"]
     run.model, run.evidence = run.model._replace(late=STALLS), SHUFFLED

@@ -133,7 +133,3 @@ class Lateness(NamedTuple):
     one_peer: float
     one_peer_delayed: float
     all_nodes: float = 0.0
-
-    def scaled(self, factor: float) -> Lateness:
-        """Return the same computation, with so many times the waits."""
-        return Lateness(self.compute, *(factor * wait for wait in self[1:]))

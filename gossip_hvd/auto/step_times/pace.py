@@ -46,24 +46,20 @@ def sources_of(plan: Round) -> frozenset[int]:
     return frozenset(transfer.peer for stage in stages for transfer in stage.receives)
 
 
-def pace(beats: Sequence[Beat], compute: float, late: Seconds | None = None) -> float:
+def pace(beats: Sequence[Beat], compute: Seconds) -> float:
     """Mean seconds of a step.
 
     Args:
         beats: the rounds, one after the other; the first half is not counted, so that a delay that
             is passed on from node to node has spread.
-        compute: seconds of a local step.
-        late: by how many seconds each node is late in each step, shape (steps, nodes, trials); None
-            if no node ever is.
+        compute: the seconds of each node's local steps, shape (steps, nodes, trials).
     """
-    if late is None:
-        late = np.zeros((len(beats), 1, 1))
-    end = np.zeros(late.shape[1:])
+    end = np.zeros(compute.shape[1:])
     arrived, half = np.zeros_like(end), np.zeros_like(end)
     for step, beat in enumerate(beats):
         if step == len(beats) // 2:
             half = end
-        local = end + compute + late[step]
+        local = end + compute[step]
         if beat.hidden:
             end = np.maximum(local, arrived)
             arrived = _latest(end, beat.peers) + beat.seconds
@@ -76,8 +72,6 @@ def pace(beats: Sequence[Beat], compute: float, late: Seconds | None = None) -> 
 
 def _latest(times: Seconds, peers: Collection[int]) -> Seconds:
     """For each node, the latest time among itself and its peers."""
-    if len(times) == 1:
-        return times
     if not peers:
         return np.broadcast_to(times.max(axis=0), times.shape)
     twice, latest = np.concatenate((times, times)), times.copy()

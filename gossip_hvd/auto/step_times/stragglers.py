@@ -137,7 +137,7 @@ class Timeline:
         patterns = plans, [_as_one_segment(plan, state) for plan in plans]
         steps = self._resampled()
         waits = [
-            max(0.0, pace(_beats(method, rounds, delayed=delayed), 0.0, steps) - floor)
+            max(0.0, pace(_beats(method, rounds, delayed=delayed), steps) - floor)
             for rounds in patterns
             for delayed in (False, True)
         ]
