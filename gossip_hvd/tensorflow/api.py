@@ -45,7 +45,7 @@ from gossip_hvd.tensorflow.operations.reducescatter import (
     reducescatter as reducescatter,
 )
 from gossip_hvd.tensorflow.optimizer import DistributedOptimizer as DistributedOptimizer
-from gossip_hvd.tensorflow.basics import (
+from gossip_hvd.tensorflow.process_sets import (
     add_process_set as add_process_set,
     remove_process_set as remove_process_set,
 )

@@ -1,4 +1,4 @@
-"""``init`` with Horovod for TensorFlow, process sets, and ranks and sizes as tensors.
+"""``init`` with Horovod for TensorFlow, and ranks and sizes as tensors.
 
 In a graph ranks and sizes are constants, unless ranks may be lost (``on_node_loss="continue"``).
 """
@@ -11,7 +11,6 @@ import horovod.tensorflow as horovod
 import keras
 import tensorflow as tf
 
-from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import ranks, session
 from gossip_hvd.tensorflow.operations.dispatch import as_tensor
 from gossip_hvd.tensorflow.threads import provide_threads_for_overlap
@@ -87,57 +86,6 @@ def node_process_set() -> Any:
         True
     """
     return session.current().process_sets["tensorflow"]
-
-
-def add_process_set(process_set: Any) -> Any:
-    """Register a process set with Horovod; all ranks must call.
-
-    It needs scope ``"world"``, and ``init(process_sets="dynamic")``.
-
-    Args:
-        process_set: a ``hvd.ProcessSet``, or a list of ranks.
-
-    Returns:
-        The registered ``hvd.ProcessSet``, for the argument ``process_set`` of operations.
-
-    Raises:
-        ConfigError: in scope ``"node"``.
-
-    Example:
-        >>> def set_of_even_ranks():  # on all ranks
-        ...     return hvd.add_process_set(range(0, hvd.size(), 2))
-    """
-    return _horovod("add_process_set").add_process_set(process_set)
-
-
-def remove_process_set(process_set: Any) -> bool:
-    """Remove a process set from Horovod; all ranks must call.
-
-    Args:
-        process_set: a ``hvd.ProcessSet`` that ``add_process_set`` has returned.
-
-    Returns:
-        Whether it was removed; Horovod keeps the set of all ranks.
-
-    Raises:
-        ConfigError: in scope ``"node"``.
-
-    Example:
-        >>> hvd.remove_process_set(hvd.global_process_set)
-        False
-    """
-    return bool(_horovod("remove_process_set").remove_process_set(process_set))
-
-
-def _horovod(what: str) -> Any:
-    """The module of the running Horovod."""
-    current = session.current()
-    if current.scope == "node":
-        raise ConfigError(
-            f"{what}: in scope 'node' Horovod knows the ranks of one node only. Use "
-            "init(horovod_scope='world', process_sets='dynamic')."
-        )
-    return next(iter(current.frameworks.values()))
 
 
 def rank_op(name: str | None = None) -> Any:

@@ -36,7 +36,7 @@ from gossip_hvd.tensorflow.keras.values import (
     broadcast as broadcast,
     reducescatter as reducescatter,
 )
-from gossip_hvd.tensorflow.basics import (
+from gossip_hvd.tensorflow.process_sets import (
     add_process_set as add_process_set,
     remove_process_set as remove_process_set,
 )
