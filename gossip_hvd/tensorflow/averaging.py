@@ -5,7 +5,7 @@ While ``method="auto"`` uses Horovod's all-reduce, they are averaged over all ra
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
@@ -18,14 +18,14 @@ import tensorflow as tf
 from gossip_hvd.adapter.effects import is_own_compressor
 from gossip_hvd.adapter.fp16_range import least_peak, leaves_fp16
 from gossip_hvd.adapter.variables.framework import NodeAverage, Routes
-from gossip_hvd.adapter.variables.host_routes import EXACT, FP16, routed
+from gossip_hvd.adapter.variables.host_routes import EXACT, FP16
 from gossip_hvd.adapter.variables.packing import unpacked
 from gossip_hvd.buffer.layout import bucket_bytes, bucket_starts
 from gossip_hvd.job import session
 from gossip_hvd.tensorflow.graphs import not_inlined
 from gossip_hvd.tensorflow.operations.dispatch import count_in, gathered, reducible
 from gossip_hvd.tensorflow.operations.folding import not_constant
-from gossip_hvd.tensorflow.step_start import ask_at_start
+from gossip_hvd.tensorflow.step_start import Question, ask_at_start
 
 REDUCIBLE = (tf.float16, tf.float32, tf.float64)
 """The dtypes of gradients that Horovod can average."""
@@ -43,17 +43,30 @@ def average_gradients(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
     """
     if how.sparse_as_dense:
         gradients = [tf.convert_to_tensor(g) for g in gradients]
-    if how.routes is None or tf.executing_eagerly():
-        ask = how.routes and how.routes.needs_exact
-        return _average_in_range(gradients, routed(how), objects=bool(ask and ask()))
-    return _average_by_route(gradients, how, how.routes)
+    if (routes := how.routes) is None:
+        return _average(gradients, how)
+    if not tf.executing_eagerly():
+        return _average_by_route(gradients, how, routes)
+    route = int(_chosen_route(how, routes, lambda question: question()))
+    return _average_in_range(gradients, routes.every(how)[route])
 
 
-def _average_in_range(gradients: Sequence[Any], how: NodeAverage, *, objects: bool) -> list[Any]:
+def _chosen_route(how: NodeAverage, routes: Routes, ask: Callable[[Question], Any]) -> Any:
+    """Return the position of this step's route: not fp16 if the tape of any rank objects to it."""
+    route, in_fp16 = ask(routes.choose), routes.over_all_ranks(how)[-1]
+    if not (routes.needs_exact and in_fp16.exact and in_fp16.process_set is not None):
+        return route
+    objects = ask(routes.needs_exact) > 0
+    vote = partial(_on_any_rank, objects, in_fp16, _unique(f"{in_fp16.prefix}_objects"))
+    is_exact = tf.cond(tf.equal(route, FP16), vote, lambda: tf.constant(False))
+    return tf.where(is_exact, EXACT, tf.cast(route, tf.int32))
+
+
+def _average_in_range(gradients: Sequence[Any], how: NodeAverage) -> list[Any]:
     """Average now; the gradients that leave the range of the job's fp16 keep their dtype."""
     if how.exact is None or how.process_set is None:
         return _average(gradients, how)
-    misfits = _outside_fp16(gradients, how, how.prefix, objects=objects).numpy()
+    misfits = _outside_fp16(gradients, how, how.prefix).numpy()
     result = list(gradients)
     for route, are_misfits in ((how, False), (how.exact, True)):
         places = [i for i, misfit in enumerate(misfits) if misfit == are_misfits]
@@ -63,19 +76,14 @@ def _average_in_range(gradients: Sequence[Any], how: NodeAverage, *, objects: bo
     return result
 
 
-def _outside_fp16(
-    gradients: Sequence[Any], how: NodeAverage, name: str, *, objects: bool = False
-) -> Any:
-    """Return for each gradient whether it leaves that range on any rank; sparse ones are exact.
-
-    All count as leaving it if a rank ``objects`` to rounding them.
-    """
+def _outside_fp16(gradients: Sequence[Any], how: NodeAverage, name: str) -> Any:
+    """Return for each gradient whether it leaves that range on any rank; sparse ones are exact."""
     dense = (tf.zeros([]) if isinstance(g, tf.IndexedSlices) else _wide(g) for g in gradients)
     # ``tf.abs`` would copy each gradient.
     ends = [tf.stack([tf.reduce_max(one), -tf.reduce_min(one)]) for one in dense]
     peaks = tf.reduce_max(tf.stack([tf.cast(one, tf.float64) for one in ends]), axis=1)
     leaves = leaves_fp16(how.weight * peaks, how.process_set.size(), how.predivide)
-    return _on_any_rank(leaves | objects, how, f"{name}_range")
+    return _on_any_rank(leaves, how, f"{name}_range")
 
 
 def _on_any_rank(flags: Any, how: NodeAverage, name: str) -> Any:
@@ -100,13 +108,8 @@ def _show_range_of_fp16(means: Sequence[Any], tensors: Sequence[Any], how: NodeA
 
 def _average_by_route(gradients: Sequence[Any], how: NodeAverage, routes: Routes) -> list[Any]:
     """Trace all routes, of which each run takes one; no bundle waits for another's gradients."""
-    route = tf.cast(ask_at_start(routes.key, routes.choose), tf.int32)
+    route = tf.cast(_chosen_route(how, routes, partial(ask_at_start, routes.key)), tf.int32)
     branches = [(one, None) for one in routes.over_all_ranks(how)]
-    in_fp16 = branches[-1][0]
-    if routes.needs_exact and in_fp16.exact and in_fp16.process_set is not None:
-        objects = ask_at_start(routes.key, routes.needs_exact) > 0
-        vote = partial(_on_any_rank, objects, in_fp16, _unique(f"{in_fp16.prefix}_objects"))
-        route = tf.where(tf.cond(route == FP16, vote, lambda: tf.constant(False)), EXACT, route)
     if how.changing:
         weight = ask_at_start(routes.key, how.current_weight)
         branches.append((replace(how, routes=None, weight=1.0, changing=None), weight))

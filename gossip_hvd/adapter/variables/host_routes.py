@@ -48,6 +48,10 @@ class HostRoutes:
         halved = replace(plain, compression=self._fp16, prefix=f"{prefix}_fp16", exact=plain)
         return [plain, replace(halved, note_gradients=model.note_gradients)]
 
+    def every(self, how: NodeAverage) -> list[NodeAverage]:
+        """Return all routes, by their positions."""
+        return [*self.over_all_ranks(how), replace(how, routes=None)]
+
     def choose(self) -> int:
         """Begin this step's reduction, unless it has begun; return the position of its route."""
         model = self._model
@@ -61,4 +65,4 @@ def routed(how: NodeAverage) -> NodeAverage:
     """Return how the step that runs now averages its gradients."""
     if (routes := how.routes) is None:
         return how
-    return [*routes.over_all_ranks(how), replace(how, routes=None)][routes.choose()]
+    return routes.every(how)[routes.choose()]

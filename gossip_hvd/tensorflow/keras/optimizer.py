@@ -6,6 +6,8 @@ class, so it loads without this library. The step itself is in ``distributed``.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import replace
 from importlib import import_module
 from typing import Any
 
@@ -27,6 +29,7 @@ from gossip_hvd.adapter.variables.training import Wrapping
 from gossip_hvd.buffer.blocks import BLOCKS, Segments
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.job import session
+from gossip_hvd.job.first_lines import Start
 from gossip_hvd.methods import Method
 from gossip_hvd.tensorflow.keras.arguments import (
     accumulate,
@@ -133,7 +136,8 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         >>> optimizer.gossip.method.name
         'crossover'
     """
-    backend, current = framework(), session.current()
+    backend = framework()
+    session.current()  # It raises outside of a job.
     require_eager_tensorflow(optimizer)
     watch()
     optimizer = version_of(optimizer).keras.optimizers.get(optimizer)
@@ -147,64 +151,73 @@ def DistributedOptimizer(  # noqa: N802, D417 - Horovod's name; see the decorato
         nan_policy=nan_policy,
         seed=seed,
     )
+    arguments = {
+        "compression": compression,
+        "op": op,
+        "sparse_as_dense": sparse_as_dense,
+        "gradient_predivide_factor": gradient_predivide_factor,
+        "backward_passes_per_step": backward_passes_per_step,
+        "average_aggregated_gradients": average_aggregated_gradients,
+        "num_groups": num_groups,
+        "groups": groups,
+    }
+    devices = {"device_dense": device_dense, "device_sparse": device_sparse}
     is_for_all = process_set in (None, backend.hvd.global_process_set)
     if not is_for_all and version_of(optimizer).major == 2:  # Under Keras 3 it averages nothing.
         require_plain_horovod(options | specified(method=method), segments)
+        arguments |= {"process_set": process_set, "scale_local_gradients": scale_local_gradients}
+        given = specified(**arguments, **devices)
         return import_module("horovod.tensorflow.keras").DistributedOptimizer(
-            *(optimizer, name, device_dense, device_sparse),
-            compression or backend.hvd.Compression.none,
-            *(sparse_as_dense, gradient_predivide_factor),
-            backend.hvd.Average if op is None else op,
-            *(backward_passes_per_step, average_aggregated_gradients, num_groups, groups),
-            *(process_set, scale_local_gradients),
+            optimizer, name, **given
         )
     optimizer = _new_if_wrapped(optimizer)
     _make_ordinary(optimizer)
-    # Horovod's arguments concern the node, ours what happens between nodes.
+    wrapping, start = _wrapping(optimizer, method, segments, options, arguments, process_set)
+    wrapping = replace(wrapping, ignored=names_given(**devices))
+    if name is not None:
+        version_of(optimizer).rename(optimizer, name)
+    return _enter_job(optimizer, wrapping, start, scale_local_gradients)
+
+
+def _wrapping(
+    optimizer: Any,
+    method: str | Method | None,
+    segments: Segments,
+    options: dict[str, Any],
+    horovods: Mapping[str, Any],
+    process_set: Any,
+) -> tuple[Wrapping, Start]:
+    """Validate the arguments; Horovod's concern the node, ours what happens between nodes."""
+    passes, groups = horovods["backward_passes_per_step"], horovods["groups"]
     how = node_average(
-        backend,
-        compression=compression,
-        op=op,
-        predivide=gradient_predivide_factor,
-        sparse_as_dense=sparse_as_dense,
-        groups=num_groups if groups is None else groups,
-        passes=backward_passes_per_step,
-        average_passes=average_aggregated_gradients,
+        framework(),
+        compression=horovods["compression"],
+        op=horovods["op"],
+        predivide=horovods["gradient_predivide_factor"],
+        sparse_as_dense=horovods["sparse_as_dense"],
+        groups=horovods["num_groups"] if groups is None else groups,
+        passes=passes,
+        average_passes=horovods["average_aggregated_gradients"],
         process_set=process_set,
     )
-    texts = texts_of(
-        {
-            "method": method,
-            "segments": None if segments is BLOCKS else segments,
-            **options,
-            "compression": compression,
-            "op": op,
-            "sparse_as_dense": sparse_as_dense,
-            "gradient_predivide_factor": gradient_predivide_factor,
-            "backward_passes_per_step": backward_passes_per_step,
-            "average_aggregated_gradients": average_aggregated_gradients,
-            "num_groups": num_groups,
-            "groups": groups,
-        }
-    )
+    named = {"method": method, "segments": None if segments is BLOCKS else segments}
+    texts = texts_of({**named, **options, **horovods})
     chosen, engine, start = choose(method, options, segments=segments)
     facts = examine(optimizer, chosen, engine)
     chosen = fitted(chosen, optimizer, facts)
     engine = facts.fit_options(engine, chosen)
-    # The optimizer takes them on, and joins those of the other ranks.
-    if name is not None:
-        version_of(optimizer).rename(optimizer, name)
-    accumulate(optimizer, backward_passes_per_step)
+    return Wrapping(chosen, engine, segments, how, passes, (), texts, facts), start
+
+
+def _enter_job(optimizer: Any, wrapping: Wrapping, start: Start, scales_local: bool) -> Any:
+    """Return the optimizer with this wrapping, once it has met those of the other ranks."""
+    accumulate(optimizer, wrapping.passes)
     if version_of(optimizer).compile_wraps_scaler and not isinstance(optimizer, MULTI):
         optimizer = _with_loss_scaling(optimizer)
-    ignored = names_given(device_dense=device_dense, device_sparse=device_sparse)
-    wrapping = Wrapping(
-        chosen, engine, segments, how, backward_passes_per_step, ignored, texts, facts
-    )
     distribute(optimizer, wrapping)
-    optimizer._local.scales = scale_local_gradients
+    optimizer._local.scales = scales_local
     optimizer.enter_job()
-    start.announce(len(current.cluster.nodes))
+    start.announce(len(session.current().cluster.nodes))
     warn_of_rounds_without_update(optimizer)
     return optimizer
 
