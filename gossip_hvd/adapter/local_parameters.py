@@ -1,4 +1,4 @@
-"""The warning of a merge that leaves rank-local parameters alone, in all frameworks.
+"""The warnings of merges that leave rank-local parameters alone, in all frameworks.
 
 A parameter is rank-local if a plain optimizer trains it, in a model whose other parameters a
 distributed one trains: an embedding table or an expert of which each rank has its own.
@@ -21,6 +21,17 @@ def listed(names: Iterable[str]) -> str:
     names = sorted(names)
     more = f" and {len(names) - NAMED} more" if len(names) > NAMED else ""
     return ", ".join(map(repr, names[:NAMED])) + more
+
+
+def warn_of_not_restored(names: Sequence[str], saved_ranks: int, ranks: int) -> None:
+    """Warn that a restore leaves out these rank-local parameters, if the number of ranks is new."""
+    if names and saved_ranks != ranks:
+        messages.warn(
+            "local parameters not restored",
+            f"restore leaves out {listed(names)}, and the state of its optimizer: each of "
+            f"{saved_ranks} ranks has trained it apart, so a mean would destroy it, and this job "
+            f"has {ranks}. It keeps its present values. To load it, restore with as many ranks.",
+        )
 
 
 def warn_of_local(current: Session, call: str, digests: Sequence[Mapping[str, str]]) -> None:

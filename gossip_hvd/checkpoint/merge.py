@@ -118,11 +118,11 @@ class Merge:
         part = _part(tree, where)
         return unflatten(part, len(names), lambda i: make(self._read(node, names[i])), self._kinds)
 
-    def differs(self, where: Sequence[str]) -> bool:
-        """Whether the ranks have saved different tensors in this part of their states."""
-        if self._mismatch(where):
+    def differs(self, where: Sequence[str], but: Collection[str] = ()) -> bool:
+        """Whether the ranks have saved different tensors in this part, under other keys."""
+        if self._mismatch(where, but):
             return True
-        means = self._means(where, [1.0] * self.ranks).values()
+        means = self._means(where, [1.0] * self.ranks, but).values()
         return any(mean.averaged or mean.invalid for mean in means)
 
     def model(

@@ -253,6 +253,14 @@ def declare_local(variable: Any) -> None:
     setattr(backend_variable(variable), DECLARED, True)
 
 
+def local_among(variables: Sequence[Any]) -> list[Any]:
+    """Return those that this rank trains by itself; none unless the job trains others together."""
+    every = trainings(running())
+    others = [v for v in variables if not any(training.trains(v) for training in every)]
+    marked = (v for v in others if any(hasattr(backend_variable(v), m) for m in (LOCAL, DECLARED)))
+    return [v for v in marked if getattr(v, "trainable", True) and len(others) < len(variables)]
+
+
 def _without_declared(variables: list[Any]) -> list[Any]:
     """Return the variables without the declared ones, unless there are no others."""
     shared = [v for v in variables if not hasattr(backend_variable(v), DECLARED)]

@@ -63,9 +63,17 @@ class LocalVariables:
         every = variables_of(optimizer)
         if not self._by_key:
             return every
-        slots = (pair for one in nested(optimizer) for pair in version_of(one).slots(one))
-        is_shared = {id(slot): variable not in self for variable, slot in slots}
-        return [one for one in every if is_shared.get(id(one), not tuple(one.shape))]
+        local = {*map(id, local_state(optimizer, self._by_key.values()))}
+        return [one for one in every if id(one) not in local]
+
+
+def local_state(optimizer: Any, variables: Iterable[Any]) -> list[Any]:
+    """Return the optimizer's variables that may belong to these local ones."""
+    key = framework().key
+    local = {*map(key, variables)}
+    slots = (pair for one in nested(optimizer) for pair in version_of(one).slots(one))
+    is_local = {id(slot): key(variable) in local for variable, slot in slots}
+    return [one for one in variables_of(optimizer) if is_local.get(id(one), bool(tuple(one.shape)))]
 
 
 def _times(gradient: Any, factor: float) -> Any:

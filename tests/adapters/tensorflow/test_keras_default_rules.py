@@ -12,6 +12,7 @@ from unittest import mock
 import numpy as np
 import pytest
 from any_keras import keras
+from keras_models import lines
 from rank import Rank
 from ranks import Job, on_ranks
 from slow_link import slow_link
@@ -21,6 +22,8 @@ from which_keras import KERAS_2
 import gossip_hvd.keras as hvd
 from gossip_hvd.adapter.registry import running
 from gossip_hvd.auto.candidates import HOST, LOSSY, QUANTIZED
+from gossip_hvd.checkpoint.manifest import Manifest
+from gossip_hvd.checkpoint.merge import Merge
 
 pytestmark = [pytest.mark.default_method, pytest.mark.oldest]
 
@@ -294,6 +297,34 @@ def test_join_and_checkpoints_leave_local_variables_to_each_rank(me: Rank) -> No
     saving.restore()
     for pair in (model.weights, sgd.momentums):
         assert [len({*me.gather(one.numpy().tobytes())}) for one in pair] == [2, 1]
+
+
+def restored_from_merge(saving, variables):
+    """Return the values of variables after a restore that merges, and the warnings."""
+    for one in variables:
+        one.assign(np.full(one.shape, 7, np.float32))
+    with mock.patch.object(Manifest, "same_as", return_value=False), lines() as said:
+        saving.restore()
+    return [one.numpy() for one in variables], "".join(said)
+
+
+@on_ranks(BOTH)
+def test_a_merged_restore_does_not_average_local_variables(me: Rank) -> None:
+    model, sgd = two_layers(), keras.optimizers.SGD(0.1, momentum=0.5)
+    model.compile(hvd.PartialDistributedOptimizer(sgd, local_layers=model.layers[:1]), "mse")
+    saving = hvd.callbacks.GossipCheckpoint(me.new_path())
+    fit(model, *batches(me, 2), callbacks=[saving])
+    variables = [*model.weights, *sgd.momentums]
+    saved = np.array([one.numpy() for one in variables])
+    assert [len({*me.gather(one.tobytes())}) for one in saved] == [2, 1, 2, 1]
+    found, said = restored_from_merge(saving, variables)
+    np.testing.assert_array_equal(found, saved)
+    assert "leaves out" not in said
+    with mock.patch.multiple(Merge, ranks=me.size + 1, differs=lambda *_, **__: True):
+        found, said = restored_from_merge(saving, variables)
+    saved[::2] = 7  # Another number of ranks has saved them.
+    np.testing.assert_array_equal(found, saved)
+    assert ("restore leaves out" in said) == (not me.rank)
 
 
 @on_ranks(GRAPH)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from gossip_hvd import messages
+from gossip_hvd.adapter.local_parameters import warn_of_not_restored
 from gossip_hvd.buffer.mixing import Array
 from gossip_hvd.checkpoint import folder, job
 from gossip_hvd.checkpoint.content import Content
@@ -37,11 +38,12 @@ from gossip_hvd.tensorflow.keras.callbacks.base import (
 )
 from gossip_hvd.tensorflow.keras.callbacks.progress import FitProgress, Logs
 from gossip_hvd.tensorflow.keras.distributed import Distributed
+from gossip_hvd.tensorflow.keras.local_variables import local_state
 from gossip_hvd.tensorflow.keras.names import name_of
 from gossip_hvd.tensorflow.keras.nesting import nested, variables_of
 from gossip_hvd.tensorflow.keras.saved import FORMAT, from_saved
 from gossip_hvd.tensorflow.keras.versions import version_of
-from gossip_hvd.tensorflow.variables import assign, dtype_name, without_tables
+from gossip_hvd.tensorflow.variables import dtype_name, local_among, without_tables
 
 
 class FinishedFit(NamedTuple):
@@ -58,9 +60,10 @@ finished_fits: dict[Path, FinishedFit] = {}
 PARTS = {"epoch", "gossip", "variables"}
 """What every rank saves."""
 
-OPTIONAL = {"monitors", "position", "optimizers"}
+OPTIONAL = {"monitors", "position", "optimizers", "local"}
 """What it saves if ``fit`` has callbacks that watch a metric, if SIGTERM has interrupted an epoch,
 and if the model has several optimizers: for each, the numbers of the variables that it trains.
+``local`` has the names of the model's local variables, and the numbers of these and their state.
 
 With several distributed optimizers, ``gossip`` is a list of their states."""
 
@@ -73,8 +76,10 @@ class GossipCheckpoint(Callback):
 
     With the same nodes as before, a resumed training gives the same weights, to the bit, as one
     that never stopped, if the training itself is deterministic and the order of the data depends on
-    the epoch only. Other nodes start from the mean of the old ones. ``ModelCheckpoint``,
-    ``EarlyStopping`` and ``ReduceLROnPlateau`` go on with their best values and their patience.
+    the epoch only. Other nodes start from the mean of the old ones, except for variables that each
+    rank trains by itself: as many ranks get their own back, and any other number of ranks keeps the
+    present ones. ``ModelCheckpoint``, ``EarlyStopping`` and ``ReduceLROnPlateau`` go on with their
+    best values and their patience.
 
     The state of your own callbacks is not saved. When a job resumes within an epoch, it skips the
     finished batches, but callbacks still see them.
@@ -249,6 +254,8 @@ class GossipCheckpoint(Callback):
             state = {"epoch": epoch, "gossip": held, "variables": values}
             if self._has_several:
                 state["optimizers"] = self._trained_variables()
+            if local := local_among(without_tables(self.model.variables)):
+                state["local"] = {"names": [*map(name_of, local)], "numbers": self._numbers(local)}
             snapshot = self._progress.snapshot()
             if snapshot["position"] and snapshot["epoch"] == epoch + 1:
                 state["position"] = snapshot["position"]
@@ -329,7 +336,7 @@ class GossipCheckpoint(Callback):
         Raises:
             CheckpointError: if they do not fit.
         """
-        values: Sequence[Array] = state["variables"]
+        values: Sequence[Array | None] = state["variables"]  # None for one that is left out
         has_several = "optimizers" in state  # Older checkpoints have only ``model.optimizer``.
         if has_several:
             self._build_optimizers(state["optimizers"], found)
@@ -344,14 +351,18 @@ class GossipCheckpoint(Callback):
             {*map(id, [*without_tables(self.model.variables), *outer])}
         ):
             del variables[len(values) :]  # Older checkpoints lack the optimizer inside a wrapper.
-        here = [(tuple(v.shape), dtype_name(v)) for v in variables]
-        if here != [(v.shape, v.dtype.name) for v in values]:
+        pairs = [
+            (v, saved) for v, saved in zip(variables, values, strict=False) if saved is not None
+        ]
+        fits = all((tuple(v.shape), dtype_name(v)) == (a.shape, a.dtype.name) for v, a in pairs)
+        if not fits or len(variables) != len(values):
             raise CheckpointError(
                 f"{found.path}: it holds {len(values)} variables of other shapes or dtypes than "
-                f"the {len(here)} of model and optimizer. Build the same model with the same "
+                f"the {len(variables)} of model and optimizer. Build the same model with the same "
                 "optimizer."
             )
-        assign(variables, values)
+        for variable, saved in pairs:
+            variable.assign(saved)
         use_loaded_statistics(self.model)
 
     def _optimizers(self) -> dict[str, Any]:
@@ -408,6 +419,18 @@ class GossipCheckpoint(Callback):
         every = [*without_tables(self.model.variables), *state]
         return list({id(v): v for v in every}.values())
 
+    def _numbers(self, local: Sequence[Any]) -> list[int]:
+        """Return the places in ``_variables`` of local variables and of their optimizers' state."""
+        key, found = framework().key, [*local]
+        keys = {*map(key, local)}
+        for optimizer in self._optimizers().values():
+            are_local = {key(v) in keys for v in version_of(optimizer).trained(optimizer)}
+            if True in are_local:
+                is_shared = False in are_local
+                found += local_state(optimizer, local) if is_shared else variables_of(optimizer)
+        ids = {*map(id, found)}
+        return [i for i, variable in enumerate(self._variables()) if id(variable) in ids]
+
     def _layers(self) -> dict[str, str]:
         """By the number of each variable, its layer's name. The optimizer counts as one layer."""
         names = {id(v): name_of(v) for v in without_tables(self.model.variables)}
@@ -438,28 +461,38 @@ def _foreign(found: Found) -> CheckpointError:
 
 def _mean(found: Found, layers: Mapping[str, str], buffers: Iterable[int]) -> dict[str, Any]:
     """The mean of all saved states, for nodes other than those that saved."""
-    files = Merge(found)
+    files, world = Merge(found), session.current().world
     try:
         gossip = files.plain(["gossip"])
         begun = [[one for one in _listed(its) if one is not None] for its in gossip]
         if not all(isinstance(one, dict) and "mass" in one for its in begun for one in its):
             raise _foreign(found)
         masses = common_masses(begun)
-        state = {
-            "epoch": files.first(["epoch"], from_saved),
-            "gossip": gossip[0],
-            "variables": files.model(
-                ["variables"],
-                masses,
-                from_saved,
-                lambda i: layers.get(i, i),
-                buffers={*map(str, buffers)},
-            ),
-        }
+        state = {"epoch": files.first(["epoch"], from_saved), "gossip": gossip[0]}
         for part in OPTIONAL.intersection(files.plain([])[0]):
             state[part] = files.first([part], from_saved)
+        local = _differing(files, state["local"]["numbers"]) if "local" in state else []
+        values = state["variables"] = files.model(
+            ["variables"],
+            masses,
+            from_saved,
+            lambda i: layers.get(i, i),
+            but={*map(str, local)},
+            buffers={*map(str, buffers)},
+        )
+        has_own = local and files.ranks == world.size
+        own = files.of_rank(world.rank, ["variables"], from_saved) if has_own else None
+        for i in local:
+            values[i] = own[i] if own else None
     finally:
         files.close()
-    if session.current().world.rank == 0:
+    if world.rank == 0:
         files.warn(begun[0])
+        warn_of_not_restored(state["local"]["names"] if local else (), files.ranks, world.size)
     return state
+
+
+def _differing(files: Merge, local: list[int]) -> list[int]:
+    """Return these numbers of variables, or none if all ranks have saved the same values there."""
+    others = {*range(len(files.plain(["variables"])[0]))}.difference(local)
+    return local if files.differs(["variables"], but={*map(str, others)}) else []

@@ -24,7 +24,7 @@ import torch
 
 from gossip_hvd import messages
 from gossip_hvd.adapter.buffers import is_statistic, warn_of_unlike
-from gossip_hvd.adapter.local_parameters import listed
+from gossip_hvd.adapter.local_parameters import warn_of_not_restored
 from gossip_hvd.adapter.model import START_CHECK
 from gossip_hvd.adapter.registry import collect_dropped_models, running
 from gossip_hvd.checkpoint import job
@@ -429,7 +429,8 @@ def _mean(found: Found, targets: Callable[[Collection[str]], Targets]) -> dict[s
         files.close()
     if session.current().world.rank == 0:
         files.warn(gossip[0].values())
-        _warn_of_local(files, [key for its in local.values() for key in its])
+        keys = [key for its in local.values() for key in its]
+        warn_of_not_restored(keys, files.ranks, session.current().world.size)
     return state
 
 
@@ -482,18 +483,6 @@ def _of_shard(files: Merge, where: list[str]) -> tuple[Merge, slice]:
     machine = current.cluster.machine_of(current.world.rank)
     index, size = machine.index(current.world.rank), len(machine)
     return files.of_shard(index, size), slice(index, None, size)
-
-
-def _warn_of_local(files: Merge, keys: list[str]) -> None:
-    size = session.current().world.size
-    if keys and files.ranks != size:
-        messages.warn(
-            "local parameters not restored",
-            f"restore leaves out {listed(keys)}, and the state of its optimizer: a plain "
-            f"optimizer has trained it apart on each of {files.ranks} ranks, so a mean would "
-            f"destroy it, and this job has {size}. It keeps its present values. To load it, "
-            "restore with as many ranks.",
-        )
 
 
 def _layer_of(key: str) -> str:
