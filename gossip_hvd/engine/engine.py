@@ -199,9 +199,13 @@ class Engine:
         self.count_step()
         for action in self.scheduler.actions("before_step"):
             self._apply_action(action)
-        self.ctx.values.place_arrays()
+        self.place_arrays()
         if not closure:
             self.before_update()
+
+    def place_arrays(self) -> None:
+        """Let rounds use what memory a GPU has free; once a step, as ``before_step`` does."""
+        self.ctx.values.place_arrays()
 
     def before_update(self) -> None:
         """Take the lead out of the weights, which the optimizer is about to change."""

@@ -58,7 +58,9 @@ class TensorFlow:
         """The variable's place in the address space."""
         return field_of(name, variable)
 
-    def memory(self, layout: Layout, variables: Mapping[str, Sequence[Any]]) -> TensorFlowMemory:
+    def memory(
+        self, model: Model, layout: Layout, variables: Mapping[str, Sequence[Any]]
+    ) -> TensorFlowMemory:
         """The flat bytes of each slot."""
         return TensorFlowMemory(layout, variables)
 
@@ -111,7 +113,7 @@ class TensorFlow:
         if tf.executing_eagerly() or how.groups or not is_elementwise or how.op == horovod.Adasum:
             return []
         dense = [i for i, one in gradients.items() if not isinstance(one, tf.IndexedSlices)]
-        return [pack for pack in memory.packs(dense) if len(pack.fields) > 1]
+        return [pack for pack in memory.small_packs(dense) if len(pack.fields) > 1]
 
     def timed_average(self) -> TimedAverage:
         """The function that times averages, in a graph by its own timestamps."""

@@ -68,9 +68,8 @@ def run_on_host(
     for (slot, pack), result in zip(places, results, strict=True):
         if slot == GRADIENTS:
             changed.update(pack.split(result))
-            continue
-        for i, value in pack.split(result).items():
-            memory.variables(slot)[i].assign(value, read_value=False)
+        else:
+            memory.assign(slot, pack, result)
     return changed
 
 

@@ -4,6 +4,8 @@ Nothing here shares memory with a variable: TensorFlow may move variables at any
 that a user has read must keep its value. Inside a training step the values come from the graph in
 place of the variables, and the new values go back to it: see ``use_values``.
 
+Variables on a GPU are joined there, cross to the host as one tensor, and are split there again.
+
 Averaged gradients go back without a copy, since the optimizer's step waits for them. If the program
 still holds one of these tensors in the next step, that step gets new memory.
 """
@@ -14,6 +16,7 @@ import math
 import threading
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -34,7 +37,7 @@ COMPLEX = {"complex64": "float32", "complex128": "float64"}
 """Complex dtypes, and those of their real and imaginary parts."""
 
 PACKED = 1 << 17
-"""Bytes from which a field is not packed with others, since that copies it once more."""
+"""Bytes from which a field on the host is not packed, since that copies it once more."""
 
 SHARED = 1 << 14
 """Bytes up to which a copy of an array costs less than to share its memory with a tensor."""
@@ -71,6 +74,13 @@ def native(variable: Any) -> Any:
     return variable if isinstance(variable, tf.Variable) else variable.value
 
 
+def remote_device(variable: Any) -> str:
+    """Return the name of a variable's device; empty if that is the one on which Python runs."""
+    spec = tf.DeviceSpec.from_string(variable.device)
+    is_host = (spec.device_type or "CPU", spec.device_index or 0) == ("CPU", 0)
+    return "" if is_host else str(variable.device)
+
+
 def temporary_copy(variable: Any) -> Any:
     """Return the handle of a copy of a variable, which each run of the graph makes and frees."""
     with tf.device(variable.device):
@@ -96,6 +106,8 @@ class Pack:
         self._sizes = [math.prod(shape) for shape in self._shapes]
         self._shape = self._shapes[0] if len(variables) == 1 else (sum(self._sizes),)
         self._numpy_dtype = dtype_of(self.dtype.name)
+        device, *others = {*map(remote_device, variables.values())}
+        self._device = "" if others else device
         # The layout has padding between some fields, and the tensor has none.
         self._runs: list[slice] = []
         for i in self.fields:
@@ -106,21 +118,27 @@ class Pack:
             self._runs.append(slice(start, stop))
         self._nbytes = sum(run.stop - run.start for run in self._runs)
 
+    def _on_device(self) -> AbstractContextManager[object]:
+        scope: AbstractContextManager[object] = nullcontext()
+        return tf.device(self._device) if self._device else scope
+
     def join(self, tensors: Mapping[int, Any]) -> Any:
         """Return the pack's tensor, given those of its fields."""
-        dense = [tf.cast(tf.convert_to_tensor(tensors[i]), self.dtype) for i in self.fields]
-        if len(dense) == 1:
-            return dense[0]
-        return tf.concat([t if t.shape.rank == 1 else tf.reshape(t, [-1]) for t in dense], 0)
+        with self._on_device():
+            dense = [tf.cast(tf.convert_to_tensor(tensors[i]), self.dtype) for i in self.fields]
+            if len(dense) == 1:
+                return dense[0]
+            return tf.concat([t if t.shape.rank == 1 else tf.reshape(t, [-1]) for t in dense], 0)
 
     def split(self, tensor: Any) -> dict[int, Any]:
         """Return the tensors of the fields, given the pack's."""
-        tensor = tf.ensure_shape(tensor, self._shape)
-        parts = tf.split(tensor, self._sizes) if len(self.fields) > 1 else [tensor]
-        return {
-            i: part if part.shape.rank == len(shape) else tf.reshape(part, shape)
-            for i, part, shape in zip(self.fields, parts, self._shapes, strict=True)
-        }
+        with self._on_device():
+            tensor = tf.ensure_shape(tensor, self._shape)
+            parts = tf.split(tensor, self._sizes) if len(self.fields) > 1 else [tensor]
+            return {
+                i: part if part.shape.rank == len(shape) else tf.reshape(part, shape)
+                for i, part, shape in zip(self.fields, parts, self._shapes, strict=True)
+            }
 
     def write(self, flat: Bytes, values: Array) -> None:
         """Copy the pack's values to their addresses."""
@@ -159,12 +177,25 @@ class TensorFlowMemory(PlainMemory):
             for slot, listed in variables.items()
         }
         self._bucket_of = {i: bucket for bucket in buckets_of(layout) for i in bucket}
+        self._devices = {i: remote_device(v) for i, v in self._variables[WEIGHTS].items()}
         self._packs: dict[tuple[int, ...], Pack] = {}
         self._exported: Callable[[], Bytes | None] = lambda: None
         self._lock = threading.Lock()
         self.use_variables()
 
     def packs(self, fields: Iterable[int]) -> list[Pack]:
+        """Group fields, given in ascending order, for their way to the host and back.
+
+        Those of a GPU make one pack for each dtype, and the others are in ``small_packs``.
+        """
+        groups: dict[object, list[int]] = {}
+        on_host: list[int] = []
+        for i in fields:
+            key = self._devices[i], self._variables[WEIGHTS][i].dtype
+            (groups.setdefault(key, []) if self._devices[i] else on_host).append(i)
+        return [*(self._pack(*group) for group in groups.values()), *self.small_packs(on_host)]
+
+    def small_packs(self, fields: Iterable[int]) -> list[Pack]:
         """Group fields, given in ascending order: in a graph, the small ones of each bucket."""
         groups: dict[object, list[int]] = {}
         is_eager = tf.executing_eagerly()
@@ -203,8 +234,13 @@ class TensorFlowMemory(PlainMemory):
                 self._changed.add(slot)
                 continue
             with tf.init_scope():
-                for i, variable in self.variables(slot).items():
-                    variable.assign(self._pack(i).read(self[slot]))
+                for pack in self.packs(self._variables[slot]):
+                    self.assign(slot, pack, pack.read(self[slot]))
+
+    def assign(self, slot: str, pack: Pack, values: Any) -> None:
+        """Give the variables of a pack these values."""
+        for i, value in pack.split(values).items():
+            self._variables[slot][i].assign(value, read_value=False)
 
     @property
     def readable(self) -> bool:
@@ -237,15 +273,15 @@ class TensorFlowMemory(PlainMemory):
     def read_again(self) -> None:
         """Replace the values given to ``use_values`` by those that the variables have now."""
         for slot in self._given.keys() - {GRADIENTS}:
-            with tf.init_scope():
-                now = self.read_variables(slot)
-                self._given[slot] = {pack: np.asarray(pack.join(now)) for pack in self._given[slot]}
+            self._given[slot] = self._values_now(slot)
         self._current.clear()
 
     def values_of(self, slot: str, pack: Pack) -> Array:
-        """The present values of a pack that was given to ``use_values``."""
+        """The present values of a pack whose fields were given to ``use_values``."""
         if slot not in self._changed:
-            return self._given[slot][pack]
+            if pack in self._given[slot]:
+                return self._given[slot][pack]
+            self.load([slot])  # It has come bucket by bucket.
         return pack.view(self._export_gradients()) if slot == GRADIENTS else pack.read(self[slot])
 
     def _export_gradients(self) -> Bytes:
@@ -274,4 +310,5 @@ class TensorFlowMemory(PlainMemory):
 
     def _values_now(self, slot: str) -> dict[Pack, Array]:
         with tf.init_scope():  # The caller may be tracing a graph.
-            return {self._pack(i): np.asarray(t) for i, t in self.read_variables(slot).items()}
+            now = self.read_variables(slot)
+            return {pack: np.asarray(pack.join(now)) for pack in self.packs(now)}

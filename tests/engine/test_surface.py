@@ -23,6 +23,7 @@ SURFACE = {
         "end_of_backward",
         "reduced",
         "before_step",
+        "place_arrays",
         "after_step",
     ),
     *("before_reduced", "before_update", "after_update", "step_failed", "replaced"),

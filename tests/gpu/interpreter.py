@@ -97,6 +97,12 @@ def _interpreting_language(kernel: Any) -> Iterator[None]:
         for name in ("create_masked_load", "create_masked_store"):
             access = partial(_mapped, getattr(interpreter_builder, name))
             scope.set_attr(interpreter_builder, name, access)
+        atomic = interpreter_builder.create_atomic_rmw
+
+        def mapped_atomic(kind: Any, *given: Any) -> Any:
+            return _mapped(partial(atomic, kind), *given)
+
+        scope.set_attr(interpreter_builder, "create_atomic_rmw", mapped_atomic)
         yield
 
 

@@ -34,6 +34,7 @@ class Routes(Protocol):
     needs_exact: Callable[[], bool] | None
 
     def over_all_ranks(self, how: NodeAverage) -> list[NodeAverage]: ...  # noqa: D102
+    def every(self, how: NodeAverage) -> list[NodeAverage]: ...  # noqa: D102
     def choose(self) -> int: ...  # noqa: D102
 
 
@@ -93,7 +94,9 @@ ABSENT, SPARSE, DENSE = 0, 1, 2
 class BackwardOverlap(Protocol):
     """Takes the place of ``Framework.average`` and ``run``, and sends buckets during backward."""
 
-    source: BucketSource
+    @property
+    def source(self) -> BucketSource:
+        """Gives the buckets to the engine."""
 
     def expect_step(self, rule: Callable[[], UpdateRule]) -> None:
         """Note that the next backward pass is followed by a step."""
@@ -128,7 +131,7 @@ class Framework(Protocol):
     def field(self, name: str, variable: Any) -> Field:
         """Describe the variable's name, size and dtype for the layout."""
 
-    def memory(self, layout: Any, variables: Mapping[str, Sequence[Any]]) -> Memory:
+    def memory(self, model: Model, layout: Any, variables: Mapping[str, Sequence[Any]]) -> Memory:
         """The values of each slot; ``variables`` are in the layout's order, None if missing."""
 
     def kind(self, gradient: Any, how: NodeAverage) -> int:

@@ -324,7 +324,7 @@ class VariablesTraining:
         if not self.begun:
             self._connect_host(layout, ordered)
             self._start_nccl(ordered)
-        self._memory = self.framework.memory(layout, tensors)
+        self._memory = self.framework.memory(self.model, layout, tensors)
         self.named = dict(list(by_name.items())[: len(named)])
         fields = [self.framework.field(name, v) for name, v in self.named.items()]
         without_copies = [layout_of(fields, self._segments, one) for one in (finder, earlier)]
@@ -647,6 +647,7 @@ class VariablesTraining:
         self._learn(*numbers)
         if not self._acts_before:
             self._reduced()
+            self.model.engine.place_arrays()
         self.model.after_step()
         self.seconds += time.monotonic() - started
 

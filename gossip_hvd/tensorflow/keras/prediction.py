@@ -69,7 +69,10 @@ def _predict(
     with step_of(twin), multiplied_rates([twin] if lr_factor else [], lr_factor and lr_factor()):
         if framework().name == "tensorflow":
             return _predict_in_graph(twin, gradients, variables)
-        with _copying_scope()(initialize_variables=False):
+        with _copying_scope()(initialize_variables=False) as scope:
+            updated = {*map(id, variables)}
+            state = (slot for v, slot in version_of(twin).slots(twin) if id(v) in updated)
+            scope.copy_together([*variables, *state])
             twin.apply(gradients, variables)
             return [variable.value for variable in variables]
 
@@ -100,6 +103,13 @@ def _copying_scope() -> Any:
     """Return a ``StatelessScope`` for PyTorch, on which optimizers change values in place."""
 
     class CopyingScope(keras.StatelessScope):  # type: ignore[misc]
+        def copy_together(self, values: Sequence[Any]) -> None:
+            """Copy the variables among these now, by one operation in place of one for each."""
+            variables = {id(one): one for one in values if isinstance(one, keras.Variable)}.values()
+            copies_of = import_module("gossip_hvd.torch.keras_backend.tensor_lists").copies_of
+            for pair in zip(variables, copies_of([one._value for one in variables]), strict=True):
+                self.add_update(pair)
+
         def get_current_value(self, variable: Any) -> Any:
             if id(variable) not in self.state_mapping:
                 self.add_update((variable, variable._value.detach().clone()))

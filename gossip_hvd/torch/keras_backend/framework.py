@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import horovod.torch as horovod
@@ -18,74 +18,20 @@ from gossip_hvd.adapter.variables.framework import (
     Shortcut,
     TimedAverage,
 )
-from gossip_hvd.adapter.variables.overlap import BucketSource
 from gossip_hvd.adapter.variables.packing import Pack
 from gossip_hvd.buffer.layout import Field, Layout
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.failures.waits import Facts
-from gossip_hvd.methods.plan import GRADIENTS, WEIGHTS
+from gossip_hvd.methods.plan import WEIGHTS
+from gossip_hvd.torch.core.device.device_memory import DeviceMemory, NodeGroup, memory_for
 from gossip_hvd.torch.core.device.tensor_memory import TorchMemory, field_of
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.core.operations.profiler import connect_profiler
 from gossip_hvd.torch.core.reduction.host_library import HostWait, devices_of, start_nccl
 from gossip_hvd.torch.keras_backend.average import PendingAverage, native
 from gossip_hvd.torch.keras_backend.overlap import HookOverlap
-from gossip_hvd.torch.keras_backend.transfers import HostTransfers, Pair
-
-
-class KerasMemory(TorchMemory):
-    """A ``TorchMemory`` whose gradients are set by ``give``, not read from the parameters.
-
-    Attributes:
-        transfers: copies all staged tensors of a ``load`` or ``save`` with one wait for the GPU.
-    """
-
-    def __init__(self, layout: Layout, variables: Mapping[str, Sequence[Any]]) -> None:
-        parameters = [native(v) for v in variables[WEIGHTS]]
-        state = {
-            (slot, id(p)): native(v)
-            for slot, values in variables.items()
-            for p, v in zip(parameters, values, strict=True)
-            if slot != WEIGHTS and v is not None
-        }
-
-        def history(slot: str, parameter: torch.Tensor) -> torch.Tensor | None:
-            return state.get((slot, id(parameter)))
-
-        self._gradients: dict[int, torch.Tensor] = {}
-        self.transfers = HostTransfers(parameters)
-        self._copies: list[Pair] = []
-        super().__init__(layout, parameters, variables, history)
-
-    def load(self, slots: Iterable[str]) -> None:
-        """See ``TorchMemory.load``."""
-        try:
-            super().load(slots)
-        finally:
-            self._finish_copies()
-
-    def save(self, slots: Iterable[str]) -> None:
-        """See ``TorchMemory.save``."""
-        try:
-            super().save(slots)
-        finally:
-            self._finish_copies()
-
-    def _copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
-        self._copies.append((target, source))
-
-    def _finish_copies(self) -> None:
-        copies, self._copies = self._copies, []
-        self.transfers.copy(copies)
-
-    def give(self, gradients: Mapping[int, torch.Tensor]) -> None:
-        """Set the gradients of this step, by position in the layout."""
-        self._gradients = {id(self._parameters[i]): g for i, g in gradients.items()}
-
-    def _tensor(self, slot: str, parameter: torch.Tensor) -> torch.Tensor | None:
-        if slot == GRADIENTS:
-            return self._gradients.get(id(parameter))
-        return super()._tensor(slot, parameter)
+from gossip_hvd.torch.keras_backend.sources import DeviceBuckets, HostBuckets
+from gossip_hvd.torch.keras_backend.tensor_lists import copies_of
 
 
 class Torch:
@@ -109,9 +55,26 @@ class Torch:
         """Describe the variable's name, size and dtype for the layout."""
         return field_of(name, native(variable))
 
-    def memory(self, layout: Layout, variables: Mapping[str, Sequence[Any]]) -> KerasMemory:
-        """Give the engine access to the weights and to the optimizer's buffers, by slot."""
-        return KerasMemory(layout, variables)
+    def memory(
+        self, model: Model, layout: Layout, variables: Mapping[str, Sequence[Any]]
+    ) -> TorchMemory:
+        """Give the engine the weights and the optimizer's buffers, on their GPU if it can."""
+        parameters = [*map(native, variables[WEIGHTS])]
+        state = {
+            (slot, id(p)): native(v)
+            for slot, values in variables.items()
+            for p, v in zip(parameters, values, strict=True)
+            if slot != WEIGHTS and v is not None
+        }
+
+        def history(slot: str, parameter: torch.Tensor) -> torch.Tensor | None:
+            return state.get((slot, id(parameter)))
+
+        ranks = model.session.process_sets[self.name]
+        node = None if ranks is None else NodeGroup(ranks, model.key)
+        memory = memory_for(model.base_method, layout, parameters, variables, history, node=node)
+        memory.use_gradients({})
+        return memory
 
     def kind(self, gradient: Any, how: NodeAverage) -> int:
         """``ABSENT`` or ``DENSE``; sparse gradients are converted to dense ones."""
@@ -180,10 +143,9 @@ class Torch:
         how: NodeAverage,
     ) -> HookOverlap:
         """Make the object that sends these variables, in the layout's order, during backward."""
-        assert isinstance(memory, KerasMemory)
-        flat = memory.transfers.host_zeros(model.engine.layout.nbytes)
-        source = BucketSource(model, dict.fromkeys(model.traits.slots, flat))
-        return HookOverlap(source, self, memory, memory.transfers, variables, how)
+        if isinstance(memory, DeviceMemory):
+            return HookOverlap(DeviceBuckets(model, memory), self, memory, variables, how)
+        return HookOverlap(HostBuckets(model), self, memory, variables, how)
 
     def read_again(self, memory: Memory) -> None:
         """Do nothing: the action works on the variables themselves."""
@@ -223,8 +185,9 @@ class Torch:
         gradients: Mapping[int, Any] | None = None,
     ) -> dict[int, Any]:
         """Call ``action`` with the numbers, and return the gradients as it leaves them."""
-        assert isinstance(memory, KerasMemory)
-        changed = {i: g.clone() for i, g in (gradients or {}).items()}
-        memory.give(changed)
+        assert isinstance(memory, TorchMemory)
+        given = gradients or {}
+        changed = dict(zip(given, copies_of([*given.values()]), strict=True))
+        memory.use_gradients(changed)
         action(*(float(number) for number in numbers))
         return changed

@@ -25,13 +25,14 @@ import torch
 
 from gossip_hvd.adapter.variables.framework import Action, Framework, NodeAverage
 from gossip_hvd.adapter.variables.host_routes import routed
-from gossip_hvd.adapter.variables.overlap import BucketSource, UpdateRule
+from gossip_hvd.adapter.variables.overlap import UpdateRule
 from gossip_hvd.buffer.memory import Memory
 from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.profiling import PREDICT, in_range
 from gossip_hvd.torch.core.operations import compat
 from gossip_hvd.torch.keras_backend.average import PendingAverage, native
-from gossip_hvd.torch.keras_backend.transfers import HostTransfers, are_equal
+from gossip_hvd.torch.keras_backend.sources import DeviceBuckets, HostBuckets, Tensors
+from gossip_hvd.torch.keras_backend.tensor_lists import are_equal
 
 UNEXPECTED = "your loop does not call optimizer.scale_loss(loss) before loss.backward()"
 UNSEEN = (
@@ -51,7 +52,7 @@ class _Bucket:
 
     Attributes:
         fields: those that had a gradient in the last step.
-        gradients: copies of this rank's own, by field, as the hooks have seen them.
+        gradients: this rank's own, by field, as the hooks have seen them; copies once all are.
         average: over the node; None until all gradients are there.
         is_sent: whether the average has been used.
     """
@@ -67,15 +68,13 @@ class HookOverlap:
 
     def __init__(
         self,
-        source: BucketSource,
+        source: HostBuckets | DeviceBuckets,
         framework: Framework,
         memory: Memory,
-        transfers: HostTransfers,
         variables: Sequence[Any],
         how: NodeAverage,
     ) -> None:
         self.source, self._framework, self._memory = source, framework, memory
-        self._transfers = transfers
         self._variables, self._parameters = variables, [*map(native, variables)]
         self._bucket_of = {i: number for number, one in enumerate(source.buckets) for i in one}
         self._hooks: dict[int, compat.Hook] = {}
@@ -89,6 +88,7 @@ class HookOverlap:
         self._fields, self._how = fields, how
         self._rule: UpdateRule | None = None
         self._inputs: object = None
+        self._rates: list[torch.Tensor] = []
         self._buckets = [_Bucket([]) for _ in self.source.buckets]
         for i in fields:
             self._buckets[self._bucket_of[i]].fields.append(i)
@@ -122,15 +122,19 @@ class HookOverlap:
             return
         if self._inputs is None:
             self._begin(rule)
-        bucket.gradients[index] = gradient.to_dense() / rule.static_scale
+        bucket.gradients[index] = gradient.to_dense()
         if len(bucket.gradients) == len(bucket.fields):
-            self._start_average(number, [bucket.gradients[i] for i in bucket.fields])
+            own = [bucket.gradients[i] for i in bucket.fields]
+            copies = torch._foreach_div(own, rule.static_scale)
+            bucket.gradients = dict(zip(bucket.fields, copies, strict=True))
+            self._start_average(number, copies)
         for one in reversed(self._buckets):
             if one.average and not one.is_sent and one.average.is_done():
                 self._send(one, one.average.wait(), rule)
 
     def _begin(self, rule: UpdateRule) -> None:
-        self._inputs = self._inputs_of_update(rule, self._how)
+        self._inputs = self._inputs_of_update(self._how)
+        self._rates = [rate.clone() for rate in self._rates_of(rule)]
         if self.source.is_left_to_host:
             return
         if self.source.slot not in self._memory.slots:  # The round asks where the tensors are.
@@ -147,27 +151,28 @@ class HookOverlap:
         bucket.is_sent = True
         if source.is_left_to_host:
             return
-        if source.slot == GRADIENTS and not source.is_trusted:  # They might be sent twice.
-            return
         if source.slot != GRADIENTS:
-            unscale = 1.0 if rule.loss_scale is None else 1 / float(native(rule.loss_scale))
             real = [one.abs() if one.is_complex() else one for one in values]
-            norm = unscale * float(torch.linalg.vector_norm(compat.norms(real)))
-            if not source.may_predict(norm * norm):
-                return
-            if (factor := unscale * source.trust.scale) != 1:
-                values = [gradient * factor for gradient in values]
-            values = in_range(PREDICT)(rule.predict)(
-                values, [self._variables[i] for i in bucket.fields]
-            )
-        flat, copies = torch.from_numpy(source.flat), []
-        for i, tensor in zip(bucket.fields, values, strict=True):
-            start, parameter = source.layout.offsets[i], self._parameters[i]
-            host = flat[start : start + source.layout.fields[i].nbytes].view(parameter.dtype)
-            copies.append((host.view(parameter.shape), tensor))
-        self._transfers.copy(copies)
-        # The layout has the elements of other tensors in another order; they leave after the step.
-        source.send([i for i in bucket.fields if self._parameters[i].is_contiguous()])
+            norm = torch.linalg.vector_norm(compat.norms(real))
+            if rule.loss_scale is not None:
+                norm /= native(rule.loss_scale)
+            source.send_prediction(norm, partial(self._predict, bucket, values, rule))
+        elif source.is_trusted:  # Otherwise they might be sent twice.
+            source.send_tensors(self._sent_early(bucket, values))
+
+    def _predict(self, bucket: _Bucket, gradients: list[torch.Tensor], rule: UpdateRule) -> Tensors:
+        factor: Any = self.source.trust.scale
+        if rule.loss_scale is not None:
+            factor = factor / native(rule.loss_scale)
+        if rule.loss_scale is not None or factor != 1:
+            gradients = [*torch._foreach_mul(gradients, factor)]
+        variables = [self._variables[i] for i in bucket.fields]
+        return self._sent_early(bucket, in_range(PREDICT)(rule.predict)(gradients, variables))
+
+    def _sent_early(self, bucket: _Bucket, tensors: Sequence[torch.Tensor]) -> Tensors:
+        """The layout has the elements of other tensors in another order; they leave later."""
+        pairs = ((i, self._parameters[i], t) for i, t in zip(bucket.fields, tensors, strict=True))
+        return {i: tensor.to(p.dtype) for i, p, tensor in pairs if p.is_contiguous()}
 
     def average(
         self,
@@ -184,6 +189,7 @@ class HookOverlap:
         with torch.no_grad():
             is_unchanged = self._is_unchanged(gradients, how, rule)
             averaged = self._finish_averages(is_unchanged, rule)
+        self.source.wait()
         if self._rule is None:
             self._blocked_by = "" if is_unchanged else UNEXPECTED
         elif self._inputs is None and not self.source.is_following:
@@ -226,21 +232,23 @@ class HookOverlap:
         seen = {i: gradient for one in self._buckets for i, gradient in one.gradients.items()}
         if not (list(gradients) == self._fields == sorted(seen)):
             return False
-        if self._inputs != self._inputs_of_update(rule, how):
+        if self._inputs != self._inputs_of_update(how):
             return False
         if not all(isinstance(gradient, torch.Tensor) for gradient in gradients.values()):
             return False
         # Values are compared, since a change through ``.data`` leaves a tensor's version as it is.
-        return all(
-            are_equal([(seen[i], gradients[i].to_dense()) for i in bucket.fields])
-            for bucket in self._buckets
-        )
+        pairs = ([(seen[i], gradients[i].to_dense()) for i in one.fields] for one in self._buckets)
+        return are_equal([*pairs, [*zip(self._rates, self._rates_of(rule), strict=True)]])
 
-    def _inputs_of_update(self, rule: UpdateRule, how: NodeAverage) -> object:
+    def _inputs_of_update(self, how: NodeAverage) -> object:
         weight = how.current_weight()
         if self.source.slot == GRADIENTS:
             return weight
-        return weight, float(rule.rate()), [one._version for one in self._parameters]
+        return weight, [one._version for one in self._parameters]
+
+    def _rates_of(self, rule: UpdateRule) -> list[torch.Tensor]:
+        """Return the learning rate if a prediction uses it; to read it would wait for a GPU."""
+        return [] if self.source.slot == GRADIENTS else [rule.rate()]
 
     def _why_it_blocks(self, rule: UpdateRule) -> str:
         if not (self.source.is_active or self.source.is_left_to_host):

@@ -136,6 +136,7 @@ class TorchMemory(FieldMemory):
     """Where rounds use the tensors."""
 
     _places: Sequence[Array] = ()
+    _gradients: Mapping[int, torch.Tensor] | None = None
 
     def __init__(
         self,
@@ -176,6 +177,10 @@ class TorchMemory(FieldMemory):
                         if place is None or place != before[i] or i in self._staged[slot]:
                             self._look(slot, i, tensor)
                     self._seen[slot] = seen
+
+    def use_gradients(self, gradients: Mapping[int, torch.Tensor]) -> None:
+        """Take these dense tensors, by field, for the gradients, and no parameter's ``grad``."""
+        self._gradients = {id(self._parameters[i]): one for i, one in gradients.items()}
 
     def load_gradients(self, gradients: Mapping[int, torch.Tensor]) -> None:
         """Use the gradients of some fields in place while backward goes on; each must ``fit``."""
@@ -292,7 +297,7 @@ class TorchMemory(FieldMemory):
         if tensor is None:
             values.zero_()
         else:
-            self._copy(values, tensor.to_dense() if tensor.is_sparse else tensor)
+            values.copy_(tensor.to_dense() if tensor.is_sparse else tensor)
         return values
 
     def _unstage(self, slot: str, parameter: torch.Tensor, values: torch.Tensor) -> None:
@@ -302,11 +307,7 @@ class TorchMemory(FieldMemory):
         if target.is_sparse:  # a gradient: no optimizer keeps sparse history
             parameter.grad = values.to_sparse(target.sparse_dim()).to(target.device)
         else:
-            self._copy(target.data if slot == WEIGHTS else target, values)
-
-    def _copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
-        """Copy to or from a staged tensor, by the end of this ``load`` or ``save``."""
-        target.copy_(source)
+            (target.data if slot == WEIGHTS else target).copy_(values)
 
     def _tensor(self, slot: str, parameter: torch.Tensor) -> torch.Tensor | None:
         tensor = self.find(slot, parameter)
@@ -317,7 +318,7 @@ class TorchMemory(FieldMemory):
         if slot == WEIGHTS:
             return parameter
         if slot == GRADIENTS:
-            return parameter.grad
+            return parameter.grad if self._gradients is None else self._gradients.get(id(parameter))
         return None if self._history is None else self._history(slot, parameter)
 
     def _require_form(self, slot: str, i: int, tensor: torch.Tensor) -> None:
