@@ -18,22 +18,24 @@ from gossip_hvd.methods import Crossover
 from gossip_hvd.tools.bare_job import bare_job
 from gossip_hvd.tools.measure.steps import measure_step
 from gossip_hvd.tools.measure.team import Team
-from gossip_hvd.transport.mpi.tuning import CONNECTIONS, PREFIX
+from gossip_hvd.transport.mpi import tuning
 
-STRIPED = {f"{PREFIX}btl_tcp_links": f"{CONNECTIONS}"}
+AWS = "default on AWS"
 WAYS = {
-    "default": {},
-    "striped": STRIPED,
-    "in turn": STRIPED | {f"{PREFIX}pml_ob1_max_send_per_range": "1"},
+    "default elsewhere": {},
+    AWS: {},
+    "nine connections": {f"{tuning.PREFIX}btl_tcp_links": f"{tuning.CONNECTIONS}"},
 }
-"""The settings of Open MPI with which a piece takes all connections, or the next one."""
+"""The rows, each with the user's settings of Open MPI."""
 
-SECONDS, STEPS = 0.2, 4
+SECONDS, STEPS = 0.3, 8
 """How long the model takes on the link, and how many steps are timed."""
 
 
-def run_rank(megabits: int) -> None:
+def run_rank(megabits: int, way: str) -> None:
     """Run one host's side; rank 0 prints the part of the link that a step uses."""
+    if way == AWS:
+        tuning.AMAZON = ""  # A virtual interface has no vendor, and now counts as AWS's.
     layout = Layout.equal([Field("weights", "float32", round(SECONDS * megabits * 1e6 / 32), 4)], 1)
     with bare_job() as (world, cluster):
         team, options = Team(world, cluster, world.wire()), EngineOptions(timing="blocking")
@@ -46,7 +48,7 @@ def measure(bed: Testbed, way: str, megabits: int, *, is_capped: bool) -> float:
     """Return the part of the link that a step uses."""
     for host in bed.hosts:
         bed.cap_flows(host, f"{megabits // 5}mbit" if is_capped else None)
-    rank = [sys.executable, "-m", "benchmarks.flow_cap", "--rank", "--megabits", f"{megabits}"]
+    rank = [sys.executable, "-m", "benchmarks.flow_cap", "--rank", way, "--megabits", f"{megabits}"]
     options = {"timeout": 60, "capture_output": True, "text": True}
     ended = bed.run([*bed.mpirun(1), *rank], env=WAYS[way], **options)
     if ended.returncode:
@@ -61,10 +63,10 @@ def main() -> None:
     parser.add_argument("--ways", nargs="+", choices=WAYS, default=[*WAYS])
     parser.add_argument("--congestion", default="cubic", help="TCP's congestion control")
     parser.add_argument("--name", default="cap", help="prefix of the hosts' names")
-    parser.add_argument("--rank", action="store_true", help=argparse.SUPPRESS)
+    parser.add_argument("--rank", help=argparse.SUPPRESS)
     asked = parser.parse_args()
     if asked.rank:
-        run_rank(asked.megabits)
+        run_rank(asked.megabits, asked.rank)
         return
     exit_on_sigterm()
     print("| connections | no cap | flows capped at a fifth |\n|---|--:|--:|")
