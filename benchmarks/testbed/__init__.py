@@ -287,6 +287,7 @@ class Testbed:
         """The environment that a command on one host needs to start ranks on all others."""
         return {
             "PATH": f"{BIN}{os.pathsep}{os.environ.get('PATH', os.defpath)}",
+            "OMPI_MCA_plm": "^isolated",  # Containers set it, and it keeps all ranks on one host.
             "OMPI_MCA_plm_rsh_agent": str(BIN / "ssh"),
             "OMPI_MCA_btl_tcp_if_include": self.subnet,
             "OMPI_MCA_oob_tcp_if_include": self.subnet,

@@ -30,14 +30,19 @@ PAPERS = {
 } | {"local_sgd": {"method": "local_sgd"}}
 """The methods of the three papers, and their baselines."""
 
+GOSSIP = {
+    **PAPERS,
+    "crossover4": {"method": "crossover", "wire_dtype": "int4"},
+    "crossover4-delayed": {"method": "crossover", "wire_dtype": "int4", "timing": "delayed"},
+}
+
 EXCHANGES = {
     "plain": None,
     "default": {},
     "exact": {"method": "allreduce"},
     "bits4": {"method": "quantized_allreduce", "bits": 4},
     "levels5": {"method": "quantized_allreduce", "levels": 5},
-    **PAPERS,
-    "crossover4": {"method": "crossover", "wire_dtype": "int4"},
+    **GOSSIP,
 }
 """The options of this library by name; None for Horovod or DDP without it."""
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import torch
 
-from gpu.hosted import CUDA, PAPERS
+from gpu.hosted import CUDA, EXCHANGES
 from gpu.hosts import DDP, HOROVOD, Hosts
 from gpu.table import Table
 
@@ -55,8 +55,10 @@ MODELS = {
     "resnet50": Model("ResNet-50", 128, "images"),
 }
 
-NAMED = {name: Contender(name, HOROVOD, name) for name in ("exact", "bits4", "levels5", *PAPERS)}
-DELAYED = [f"{name}-delayed" for name in ("crossover", "gossip_pga", "gossipgrad", "sgp")]
+NAMED = {name: Contender(name, HOROVOD, name) for name, options in EXCHANGES.items() if options}
+DELAYED = [
+    f"{name}-delayed" for name in ("crossover", "crossover4", "gossip_pga", "gossipgrad", "sgp")
+]
 
 USUAL = {
     "alone": Contender("no exchange"),

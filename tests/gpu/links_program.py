@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import socket
 import statistics
 import time
 import warnings
@@ -121,7 +122,8 @@ def row(world: World, name: str, settings: dict) -> dict:
         bed = hosts.the_testbed()
         for host in bed.hosts:
             bed.rate(host, f"{rate}gbit")
-    world.gather(None)
+    places = world.gather(socket.gethostname())
+    assert not float(rate) or len({*places}) == world.size, "the ranks are on one host"
     if contender == "link":
         return {"gbits": carried(world, float(rate))}
     earlier = torch.cuda.memory_allocated() if CUDA else 0  # Horovod's hooks keep old models alive.
@@ -144,7 +146,7 @@ def row(world: World, name: str, settings: dict) -> dict:
     if gossip and settings["profiles"]:
         title = f"{settings['model']}-{rate}-{contender}"
         profile(step, Path(settings["profiles"]), title, saves=world.rank == 0)
-    may_differ = contender in hosted.PAPERS or not result.get("settled", True)
+    may_differ = contender in hosted.GOSSIP or not result.get("settled", True)
     if gossip and (may_differ or hosted.chose_gossip(gossip)):
         gossip.average_parameters()
     sums = world.gather(sum(float(p.detach().double().sum()) for p in model.parameters()))
