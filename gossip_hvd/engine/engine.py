@@ -138,7 +138,7 @@ class Engine:
     def before_reduced(self) -> None:
         """Queue on a GPU what ``reduced`` reads, so that the wait for backward covers it too.
 
-        This is optional. The program must not run between the two calls.
+        This is optional. Only the optimizer's step may change weights between the two calls.
         """
         self._changes.before_reduced()
 

@@ -10,6 +10,7 @@ The counts of the same step without this library are subtracted.
     kernels    operations that are neither views nor allocations, and the library's launches
     waits      blocking copies between host and device, values that the host reads, and waits for
                a stream
+    predicted  weights that the optimizer has stepped during backward
     crossing   bytes between the device and the host, in both directions
 """
 
@@ -24,9 +25,12 @@ from unittest import mock
 import keras
 import numpy as np
 import torch
+from keras.src.backend.torch import core
+from torch.overrides import handle_torch_function, has_torch_function_unary
 
 import gossip_hvd.keras as hvd
 from gossip_hvd.adapter.variables import overlap
+from gossip_hvd.tensorflow.keras import prediction
 from gpu import interpreter, strict_device
 from gpu.counts import NO_KERNEL, await_flights, count, counted, counts, smaller_limits
 from gpu.gpt2 import Gpt2
@@ -62,6 +66,11 @@ def launch(function, *args, **kwargs):
     function(*args, **kwargs)
 
 
+def predict(function, optimizer, factor, gradients, variables):
+    count(predicted=sum(one.numel() for one in gradients))
+    return function(optimizer, factor, gradients, variables)
+
+
 def options_of(case):
     method, *variants = case.split("+")
     options = {"method": method}
@@ -83,7 +92,8 @@ def gpt2_variables():
 def trained(device, case, *, is_plain=False):
     """Return the weights, and the counts of the last step."""
     data, gossip = np.random.default_rng(1 + hvd.rank()), None
-    with keras.device(f"{device}"):
+    # The scope of ``keras.device`` would not reach the thread that runs backward.
+    with mock.patch.object(core, "DEFAULT_DEVICE", f"{device}"):
         weights = gpt2_variables()
         optimizer = keras.optimizers.Adam(1e-3, global_clipnorm=1e3 if "+clip" in case else None)
         if not is_plain:
@@ -109,6 +119,8 @@ def trained(device, case, *, is_plain=False):
 
 def as_tensor(data, dtype=None, device=None, *, original=torch.as_tensor):
     """PyTorch's own cannot copy to a device that Python defines."""
+    if has_torch_function_unary(data):
+        return handle_torch_function(as_tensor, (data,), data, dtype=dtype, device=device)
     return original(data, dtype=dtype).to(device)
 
 
@@ -122,6 +134,7 @@ def main():
             mock.patch.object(torch, "as_tensor", as_tensor),
             counted(strict_device, "_on_the_host", on_device),
             counted(LazyStream, "__call__", queue),
+            counted(prediction, "_predict", predict),
             counted(interpreter, "_run", launch),
             interpreter.interpreted(),
         ):

@@ -120,6 +120,11 @@ class BucketSource:
             if self._model.engine.layout is self.layout:
                 self._model.ready(fields, self)
 
+    def before_reduced(self) -> None:
+        """Let the engine sample the weights now, so that the wait for backward covers that too."""
+        if not self._model.ended:
+            self._model.engine.before_reduced()
+
     def may_predict(self, square: float) -> bool:
         """Count a bucket's squared gradient norm; return whether its prediction may be sent."""
         self._squares.append(square)

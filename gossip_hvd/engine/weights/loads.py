@@ -11,7 +11,7 @@ tensor is compared with what the library has left. A change counts as a load in 
   this counts only for an *eager* detector.
 
 The last two count only if the program did not edit the weights before the previous step too. Such a
-loop constrains them, or takes its step before the round is counted, as under Keras.
+loop constrains them, or takes its step before the weights are sampled, as Keras mostly does.
 
 ``edits.py`` answers another question: whether a method's outer step may take a change for progress.
 """

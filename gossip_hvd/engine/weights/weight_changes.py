@@ -98,8 +98,8 @@ class WeightChanges:
         return bool(self.edits and now is not None and self.edits.changed_suddenly(now)[0])
 
     def before_reduced(self) -> None:
-        """Let a GPU take the sample that ``notice_edit`` needs when this reduction has ended."""
-        self._of_reduction = self._sample_for_loads() if self._rounds.ctx.values.device else None
+        """Start to take the sample that ``notice_edit`` needs when this reduction has ended."""
+        self._of_reduction = self._sample_for_loads()
 
     def notice_edit(self, replaced: Callable[[], None], *, ends_reduction: bool = False) -> None:
         """Call ``replaced`` if the program has edited the weights: the method must start again."""

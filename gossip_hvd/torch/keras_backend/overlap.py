@@ -48,7 +48,7 @@ CHANGED = (
 
 @dataclass
 class _Bucket:
-    """One bucket in one backward pass.
+    """One bucket, or a group of them on a GPU, in one backward pass.
 
     Attributes:
         fields: those that had a gradient in the last step.
@@ -76,7 +76,7 @@ class HookOverlap:
     ) -> None:
         self.source, self._framework, self._memory = source, framework, memory
         self._variables, self._parameters = variables, [*map(native, variables)]
-        self._bucket_of = {i: number for number, one in enumerate(source.buckets) for i in one}
+        self._bucket_of = {i: number for number, one in enumerate(source.groups) for i in one}
         self._hooks: dict[int, compat.Hook] = {}
         weakref.finalize(self, _remove, self._hooks).atexit = False
         self._blocked_by = ""
@@ -89,7 +89,7 @@ class HookOverlap:
         self._rule: UpdateRule | None = None
         self._inputs: object = None
         self._rates: list[torch.Tensor] = []
-        self._buckets = [_Bucket([]) for _ in self.source.buckets]
+        self._buckets = [_Bucket([]) for _ in self.source.groups]
         for i in fields:
             self._buckets[self._bucket_of[i]].fields.append(i)
             if i not in self._hooks and self._parameters[i].requires_grad:
@@ -153,10 +153,11 @@ class HookOverlap:
             return
         if source.slot != GRADIENTS:
             real = [one.abs() if one.is_complex() else one for one in values]
-            norm = torch.linalg.vector_norm(compat.norms(real))
+            norms = compat.norms(real)
             if rule.loss_scale is not None:
-                norm /= native(rule.loss_scale)
-            source.send_prediction(norm, partial(self._predict, bucket, values, rule))
+                norms /= native(rule.loss_scale)
+            predict = partial(self._predict, bucket, values, rule)
+            source.send_prediction(bucket.fields, norms, predict)
         elif source.is_trusted:  # Otherwise they might be sent twice.
             source.send_tensors(self._sent_early(bucket, values))
 
@@ -167,7 +168,9 @@ class HookOverlap:
         if rule.loss_scale is not None or factor != 1:
             gradients = [*torch._foreach_mul(gradients, factor)]
         variables = [self._variables[i] for i in bucket.fields]
-        return self._sent_early(bucket, in_range(PREDICT)(rule.predict)(gradients, variables))
+        with self.source.without_waits:
+            predicted = in_range(PREDICT)(rule.predict)(gradients, variables)
+        return self._sent_early(bucket, predicted)
 
     def _sent_early(self, bucket: _Bucket, tensors: Sequence[torch.Tensor]) -> Tensors:
         """The layout has the elements of other tensors in another order; they leave later."""
@@ -186,6 +189,7 @@ class HookOverlap:
         self._blocked_by = self._why_it_blocks(rule)
         if self._blocked_by:
             return self._framework.average(list(gradients.values()), how)
+        self.source.before_reduced()
         with torch.no_grad():
             is_unchanged = self._is_unchanged(gradients, how, rule)
             averaged = self._finish_averages(is_unchanged, rule)
@@ -238,7 +242,8 @@ class HookOverlap:
             return False
         # Values are compared, since a change through ``.data`` leaves a tensor's version as it is.
         pairs = ([(seen[i], gradients[i].to_dense()) for i in one.fields] for one in self._buckets)
-        return are_equal([*pairs, [*zip(self._rates, self._rates_of(rule), strict=True)]])
+        rates = [*zip(self._rates, self._rates_of(rule), strict=True)]
+        return are_equal([*pairs, rates], self.source.read_flag)
 
     def _inputs_of_update(self, how: NodeAverage) -> object:
         weight = how.current_weight()
@@ -248,7 +253,8 @@ class HookOverlap:
 
     def _rates_of(self, rule: UpdateRule) -> list[torch.Tensor]:
         """Return the learning rate if a prediction uses it; to read it would wait for a GPU."""
-        return [] if self.source.slot == GRADIENTS else [rule.rate()]
+        with self.source.without_waits:
+            return [] if self.source.slot == GRADIENTS else [rule.rate()]
 
     def _why_it_blocks(self, rule: UpdateRule) -> str:
         if not (self.source.is_active or self.source.is_left_to_host):

@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
+from itertools import pairwise
 
 import numpy as np
 import torch
 
 from gossip_hvd.adapter.model import Model
 from gossip_hvd.adapter.variables.overlap import BucketSource
+from gossip_hvd.buffer import device as limits
 from gossip_hvd.buffer.device import Event, Stopwatch
-from gossip_hvd.buffer.layout import Chunk
+from gossip_hvd.buffer.layout import Chunk, Layout, bucket_starts
 from gossip_hvd.buffer.memory import Bytes
+from gossip_hvd.methods.plan import GRADIENTS
 from gossip_hvd.torch.core.device.device_memory import DeviceMemory
+from gossip_hvd.torch.keras_backend.kept_numbers import KeptNumbers
 
 Tensors = Mapping[int, torch.Tensor]
 """Gradients or predicted weights, by position in the layout."""
+
+FEWEST_GROUPS = 4
+"""A group of buckets that a GPU predicts at once has about this part of the model at most."""
 
 
 class HostBuckets(BucketSource):
@@ -24,6 +32,7 @@ class HostBuckets(BucketSource):
     def __init__(self, model: Model) -> None:
         flat = np.zeros(model.engine.layout.nbytes, np.uint8)
         super().__init__(model, dict.fromkeys(model.traits.slots, flat))
+        self.groups, self.without_waits = self.buckets, nullcontext()
 
     def send_tensors(self, tensors: Tensors) -> None:
         """Let the round send these tensors."""
@@ -33,10 +42,16 @@ class HostBuckets(BucketSource):
             place.view(tensor.dtype).view(tensor.shape).copy_(tensor)
         self.send([*tensors])
 
-    def send_prediction(self, norm: torch.Tensor, predict: Callable[[], Tensors]) -> None:
-        """Send a bucket's prediction, unless the norm of its gradients is unusual."""
-        if self.may_predict(_square(norm)):
+    def send_prediction(
+        self, fields: Sequence[int], norms: torch.Tensor, predict: Callable[[], Tensors]
+    ) -> None:
+        """Send a group's prediction, except for a bucket whose gradients have an unusual norm."""
+        if not _refused_fields(self, fields, norms):
             self.send_tensors(predict())
+
+    def read_flag(self, flag: torch.Tensor) -> bool:
+        """Return the value of a tensor with one boolean."""
+        return bool(flag)
 
     def wait(self) -> None:
         """Return at once: all buckets have been judged."""
@@ -47,11 +62,17 @@ class DeviceBuckets(BucketSource):
 
     No hook waits for the GPU. So a bucket is predicted before its norm is known, and the round
     refuses it if that turns out unusual.
+
+    Attributes:
+        groups: the fields that are averaged and predicted at once: one or several buckets.
+        without_waits: the context in which a hook calls Keras.
     """
 
     def __init__(self, model: Model, device: DeviceMemory) -> None:
         super().__init__(model, {})
-        self._device = device
+        self._device, self.without_waits = device, KeptNumbers()
+        is_predicted = self.slot != GRADIENTS
+        self.groups = _joined(self.buckets, self.layout) if is_predicted else self.buckets
         self._tensors: dict[int, torch.Tensor] = {}
         self._events: list[Event] = []
         self._event_of: dict[int, Event] = {}
@@ -68,16 +89,16 @@ class DeviceBuckets(BucketSource):
         tensors = {i: tensor.contiguous() for i, tensor in tensors.items()}
         self._send_after(self._device.streams.here(lambda: None), tensors)
 
-    def send_prediction(self, norm: torch.Tensor, predict: Callable[[], Tensors]) -> None:
+    def send_prediction(
+        self, fields: Sequence[int], norms: torch.Tensor, predict: Callable[[], Tensors]
+    ) -> None:
         """See ``HostBuckets``."""
         tensors = {i: one.contiguous() for i, one in predict().items()} if self.is_trusted else {}
-        fields = [*tensors]
 
         def judge(on_host: torch.Tensor) -> None:
-            if not self.may_predict(_square(on_host)):
-                self._refused.update(fields)
+            self._refused.update(_refused_fields(self, fields, on_host))
 
-        copied = self._device.streams.here(lambda: norm.to("cpu", non_blocking=True))
+        copied = self._device.streams.here(lambda: norms.to("cpu", non_blocking=True))
         self._send_after(copied.then(judge), tensors)
 
     def _send_after(self, event: Event, tensors: Tensors) -> None:
@@ -104,6 +125,10 @@ class DeviceBuckets(BucketSource):
         """Return whether the norm of this field's bucket is usual."""
         return field not in self._refused
 
+    def read_flag(self, flag: torch.Tensor) -> bool:
+        """See ``HostBuckets``; this wait covers all that has been queued before."""
+        return bool(self._device.start_copy(flag)())
+
     def wait(self) -> None:
         """Block until the GPU has computed all buckets, and they have been judged."""
         for event in reversed(self._events):  # One wait is enough.
@@ -127,5 +152,27 @@ class DeviceBuckets(BucketSource):
         self._device.fetch_early(lambda: self.packed([chunk]).view(torch.uint8), [out]).wait()
 
 
-def _square(norm: torch.Tensor) -> float:
-    return (value := float(norm)) * value
+def _refused_fields(source: BucketSource, fields: Sequence[int], norms: torch.Tensor) -> list[int]:
+    """Count each bucket of these fields; return those whose prediction may not be sent."""
+    squares, refused = {i: x * x for i, x in zip(fields, norms.tolist(), strict=True)}, []
+    for bucket in source.buckets:
+        present = [i for i in bucket if i in squares]
+        if present and not source.may_predict(sum(squares[i] for i in present)):
+            refused += present
+    return refused
+
+
+def _joined(buckets: Sequence[range], layout: Layout) -> list[range]:
+    """Join buckets, since each prediction launches all operations of the optimizer.
+
+    The small buckets of the first layers stay apart: nothing hides their transfer.
+    """
+    edges = (*layout.offsets, layout.nbytes)
+    nbytes = min(layout.nbytes // FEWEST_GROUPS, 4 * limits.WIDE * limits.BATCH)
+    sizes = [edges[one.stop] - edges[one.start] for one in buckets]
+    kinds = [
+        one if edges[one.stop] < nbytes // FEWEST_GROUPS else layout.fields[one.start].dtype
+        for one in buckets
+    ]
+    starts = [buckets[i].start for i in bucket_starts(zip(sizes, kinds, strict=True), nbytes)]
+    return [range(*pair) for pair in pairwise([*starts, len(layout.fields)])]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import torch
 
@@ -26,10 +26,12 @@ def copies_of(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     return copies
 
 
-def are_equal(buckets: Iterable[Sequence[Pair]]) -> bool:
+def are_equal(
+    buckets: Iterable[Sequence[Pair]], read: Callable[[torch.Tensor], bool] = bool
+) -> bool:
     """Return whether the dense tensors of each pair have equal values; a NaN equals a NaN.
 
-    On a GPU it waits once, and needs memory for a copy of one bucket's pairs.
+    On a GPU it waits once, in ``read``, and needs memory for a copy of one bucket's pairs.
     """
     differences: list[torch.Tensor] = []
     for bucket in buckets:
@@ -42,13 +44,12 @@ def are_equal(buckets: Iterable[Sequence[Pair]]) -> bool:
             elif not (torch.equal(one, other) or torch.allclose(one, other, 0, 0, equal_nan=True)):
                 return False
         differences += map(_differs, kinds.values())
-    return not (
-        differences and torch.stack([d.to(differences[0].device) for d in differences]).any()
-    )
+    flags = [one.to(differences[0].device) for one in differences]
+    return not (flags and read(torch.stack(flags).any()))
 
 
 def _differs(pairs: Sequence[Pair]) -> torch.Tensor:
     """Return whether any pair differs, as a tensor; here a NaN counts as an infinity."""
     both = flat(torch.cat([pair[side].reshape(-1) for side in (0, 1) for pair in pairs]))
     firsts, seconds = both.nan_to_num_(math.inf, math.inf, -math.inf).view(2, len(both) // 2)
-    return firsts.ne(seconds).any()
+    return torch.ne(firsts, seconds).any()

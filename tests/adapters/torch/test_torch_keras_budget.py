@@ -8,18 +8,22 @@ from gpu import strict_device
 from installed import needs
 from launch import launch
 
+from gossip_hvd.torch.keras_backend.kept_numbers import KeptNumbers
 from gossip_hvd.torch.keras_backend.tensor_lists import _differs, are_equal
 
 BUDGETS = {
-    "crossover+spike": (250, 3, 8),
+    "crossover+spike": (250, 2, 8),
     "crossover+int4+delayed": (250, 2, 1.3),
+    "crossover+int4": (250, 2, 1.3),
     "crossover+blocking": (250, 1, 8),
-    "crossover+clip": (250, 3, 8),
+    "crossover+clip": (250, 2, 8),
     "gossip_pga+delayed": (250, 2, 8),
     "gossipgrad": (250, 1, 24),
     "allreduce": (250, 2, 8),
 }
 """Operations, waits, and PCIe bytes a weight. GossipGraD also sends Adam's state."""
+
+PREDICTED = "crossover+spike", "crossover+int4", "crossover+clip"
 
 SAMPLE = 4 * 256 * 148
 """Bytes of the weights that show a load; they do not shrink with the model."""
@@ -48,6 +52,7 @@ def test_a_step_stays_within_its_budget_and_gives_the_weights_of_the_cpu(names):
     for row in rows:
         operations, waits, nbytes = BUDGETS[row["case"]]
         assert row["is_equal"], row
+        assert row.get("predicted", 0) == row["weights"] * (row["case"] in PREDICTED), row
         assert row["kernels"] <= operations, row
         assert row["waits"] <= waits, row
         assert 0.8 * nbytes * row["weights"] <= row["crossing"], row
@@ -67,3 +72,12 @@ def test_a_gpu_finds_the_same_differences():
     for other in (one.nan_to_num(), one.nan_to_num(0, torch.inf), -one):
         assert _differs([(one, one), (one, other)])
     assert one[1].isnan()
+
+
+def test_a_number_becomes_a_tensor_once_unless_that_is_changed():
+    with KeptNumbers():
+        first = torch.as_tensor(0.5, dtype=torch.float32)
+        assert torch.as_tensor(0.5, dtype=torch.float32) is first
+        assert torch.as_tensor(0.5, dtype=torch.float64).dtype == torch.float64
+        first += 1
+        assert torch.as_tensor(0.5, dtype=torch.float32) == 0.5

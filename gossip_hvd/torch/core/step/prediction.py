@@ -275,6 +275,7 @@ class Predictions(ReadyGradients):
 
     def note_overflow(self) -> None:
         """Take another rank's overflow for this one's, since the loss scale changes here too."""
+        self._judge_last_step()
         self._square = math.inf
 
     def before_step(self) -> None:
