@@ -99,8 +99,9 @@ NOTES = (
     "the table says *blocks*, the job uses blocking timing. Keras has "
     "[its own conditions](keras.md#overlap-with-backward). *No effect* "
     "means that the option is accepted, with a warning. *Tape* is TensorFlow's "
-    "`DistributedGradientTape`. *GPU* says how PyTorch copies values to host memory: in chunks "
-    "while the GPU computes, or as whole tensors. That holds for Keras on PyTorch too. Every "
+    "`DistributedGradientTape`. *GPU* says how values cross PCIe under PyTorch, also with "
+    "Keras: chunk by chunk while the GPU computes, or as whole tensors, by "
+    "[a slower path](pytorch.md#gpus). Every "
     "method survives lost nodes and works with FSDP2, also in the same job, within the "
     "[limits of fault tolerance](fault-tolerance.md#limits). With FSDP2, `staleness` is refused."
 )

@@ -47,7 +47,7 @@ class Announcer:
         self._method, self._typed, self._host, self._say = method, typed, host, say
         self.choice: MeasuredChoice | None = None
         self._evidence = evidence
-        self._steps, self._lines, self._has_named_sparse = steps, 0, False
+        self._steps, self._lines = steps, 0
 
     def announce(
         self, state: PolicyState, review: Review, rounds: RoundRunner, since: int, *, overlaps: bool
@@ -94,10 +94,6 @@ class Announcer:
             is_forced = review.evidence.forbids_gossip and others <= ruled_out
             line = messages.announcement(choice, before, self._typed, is_forced=is_forced)
             self._say(" ".join([line, *causes]))
-        is_too_slow = messages.needs_sparse(kept, state.timings[kept], review.job.nodes)
-        if is_too_slow and not self._has_named_sparse:
-            self._has_named_sparse = True
-            self._say(messages.ONLY_SPARSE.format(in_place=messages.in_place_of(self._typed)))
 
     def _causes(self, state: PolicyState, review: Review, *, is_relevant: bool) -> list[str]:
         """Return a sentence for each finding that has changed the choice, once."""

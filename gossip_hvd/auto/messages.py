@@ -5,23 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from gossip_hvd.auto.candidates import HOST_FP16, ExchangeConfig
-from gossip_hvd.auto.choices import FEW
 from gossip_hvd.auto.ratio_policy import LinkProbe
-from gossip_hvd.auto.rule import BRIEF, LONG_WAIT
-from gossip_hvd.auto.step_times.measurements import RecentSteps
 from gossip_hvd.compression.codec import CODECS
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.quantities import in_words
-
-ONLY_SPARSE = (
-    "even in 4 bits, steps wait long for the link. recipe='sparse'{in_place} sends far "
-    "fewer bytes, and needs more steps for the same loss."
-)
-
-LAST_RESORT = (
-    "Use larger batches, or recipe='sparse', which sends up to 1,000 times fewer bytes with "
-    "compression_ratio, and needs more steps for the same loss."
-)
 
 METHOD_AUTO, RECIPE_AUTO = "method='auto'", "recipe='auto'"
 
@@ -136,13 +123,6 @@ def will_not_gossip(cause: str) -> str:
 def avoids_coarse_quantization(cause: str) -> str:
     """Say why it leaves out some of the all-reduces."""
     return f"It avoids coarse quantization, since {cause}."
-
-
-def needs_sparse(config: ExchangeConfig, steps: RecentSteps, nodes: int) -> bool:
-    """Whether a step waits long even for the fewest bits, on nodes that suit the sparse recipe."""
-    if config.wire_dtype != "int4" or nodes > FEW:
-        return False
-    return steps.part * steps.waited > LONG_WAIT * steps.compute + BRIEF
 
 
 def changed_ratio(before: str, after: str, probe: LinkProbe, number: int) -> str:

@@ -13,6 +13,7 @@ from rows import ROWS, Quadratic, assert_ranks_agree, simulation, train, train_b
 from gossip_hvd.cli import main
 from gossip_hvd.engine.flights import backward
 from gossip_hvd.engine.flights.flight import Flight
+from gossip_hvd.engine.gradient_mean import GradientMean
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import Gossip
 from gossip_hvd.simulate import Simulation, VectorSimulation
@@ -26,11 +27,15 @@ def early(monkeypatch):
     """Counts the chunks that have left during backward, by the kind of their round."""
     counts = Counter()
 
-    def enter(self, chunks, read=None, itself=Flight._admit_chunks):
-        counts["mean" if self.spec.plan.is_mean else "gossip"] += len(chunks) if read else 0
-        itself(self, chunks, read)
+    def count(kind, name):
+        def admit(self, chunks, source=None, itself=kind._admit_chunks):
+            counts[name] += len(chunks) if source else 0
+            itself(self, chunks, source)
 
-    monkeypatch.setattr(Flight, "_admit_chunks", enter)
+        monkeypatch.setattr(kind, "_admit_chunks", admit)
+
+    count(Flight, "gossip")
+    count(GradientMean, "mean")
     return counts
 
 

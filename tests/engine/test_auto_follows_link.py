@@ -9,7 +9,6 @@ import pytest
 from tuned_job import BOTH, RECIPE, TunedJob
 
 from gossip_hvd.auto.candidates import ExchangeConfig
-from gossip_hvd.auto.messages import ONLY_SPARSE
 from gossip_hvd.auto.policy import TRIAL
 from gossip_hvd.engine.saving.state import checked, plain_state, set_state
 from gossip_hvd.methods import LocalSGD, Schedule, method_of
@@ -159,11 +158,12 @@ def test_an_optimizer_that_no_longer_steps_leaves_the_decision_to_the_next():
     assert second.train(3 * TRIAL).choice[1] == "int4"
 
 
-def test_it_says_once_where_only_the_sparse_recipe_would_do():
+def test_a_link_that_is_too_slow_for_4_bits_gets_no_advice_from_the_job():
     job = TunedJob(2.0, cluster=2, compute=0.05).train(2 * TRIAL)
     assert job.choice[1] == "int4"
-    advice = ONLY_SPARSE.format(in_place=" in place of recipe='auto'")
-    assert job.train(4 * TRIAL).said.count(advice) == 1
+    said = job.train(4 * TRIAL).said
+    assert said
+    assert not any("sparse" in line for line in said)
 
 
 def test_a_checkpoint_keeps_the_choice_and_the_values():

@@ -16,7 +16,7 @@ from gossip_hvd.methods import METHODS
 
 WHAT_TO_TYPE = re.compile(
     r"(method|recipe)=[^.;]* in place of (method='auto'|your method)|Resume with method=\S+"
-    r"|recipe='sparse' sends far fewer|DistributedOptimizer with method=\S+"
+    r"|DistributedOptimizer with method=\S+"
 )
 FAULTS = {
     "advises what the user has typed": r"(?i)\b(use|pass|try|by|add) method=.auto",

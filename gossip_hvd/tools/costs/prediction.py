@@ -119,6 +119,9 @@ def predict(
     Returns:
         The prediction; if the method's rounds differ, their mean.
 
+    Raises:
+        ConfigError: if ``timing`` is none of these.
+
     Example:
         >>> from gossip_hvd.costs import Job, Speeds, predict
         >>> from gossip_hvd.methods import Crossover

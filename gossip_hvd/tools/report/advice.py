@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean, median_low
 from typing import Any
 
-from gossip_hvd.auto.messages import LAST_RESORT
 from gossip_hvd.engine.flights.backward import why_it_blocks
 from gossip_hvd.methods.contract import Method
 from gossip_hvd.methods.crossover import Crossover
@@ -17,6 +16,11 @@ from gossip_hvd.observe.account import COMPUTE
 from gossip_hvd.tools.report.run import Run
 from gossip_hvd.tools.report.spending import COMPUTING, GRADIENTS, WORK, spending
 from gossip_hvd.tools.report.times import STRAGGLER, RankTimes
+
+LAST_RESORT = (
+    "Use larger batches, or recipe='sparse', which sends up to 1,000 times fewer bytes with "
+    "compression_ratio, and needs more steps for the same loss."
+)
 
 
 def suggestion(part: str, run: Run, times: Sequence[RankTimes], *, has_slow_pair: bool) -> str:
