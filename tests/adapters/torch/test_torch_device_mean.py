@@ -160,8 +160,8 @@ def test_so_does_one_that_runs_out_of_memory_when_the_round_begins(monkeypatch):
         raise torch.cuda.OutOfMemoryError("CUDA out of memory.")
 
     monkeypatch.setattr(kernel_check, "_fault", lambda *_: "")
-    monkeypatch.setattr(DeviceMemory, "allocate", refuse)
     with both(FIVE_LEVELS, node_size=1) as (expected, nodes):
+        monkeypatch.setattr(DeviceMemory, "allocate", refuse)
         assert torch.equal(nodes.train(2), expected)
     assert use_the_c_loops(nodes) == {True}
 
