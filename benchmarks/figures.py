@@ -7,6 +7,7 @@ The studies of loss against steps have their own command, ``python -m benchmarks
 
 from __future__ import annotations
 
+from benchmarks import on_gpu
 from benchmarks.calls import comparison as calls
 from benchmarks.headline import report as headline
 from benchmarks.kinds import report as kinds
@@ -14,7 +15,7 @@ from benchmarks.papers import __main__ as papers
 from benchmarks.race.saving import ROOT
 from tools.tables import outdated
 
-TABLES = headline.TABLES | papers.TABLES | kinds.TABLES | calls.TABLES
+TABLES = headline.TABLES | papers.TABLES | kinds.TABLES | calls.TABLES | on_gpu.TABLES
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""The formula is within 20 % of the steps that the benchmarks have stored, all of them on CPUs.
+"""The formula is within 20 % of the steps that the benchmarks have stored.
 
 Its inputs are nominal: the link's rate, the model's size, and the step without an exchange. Ranks
 that share one of the testbed's two cores divide its speed.
@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from statistics import median
 
+from benchmarks import on_gpu
 from benchmarks.headline import entrants as headline
 from benchmarks.headline.tasks import ROUND_TRIP, TASKS
 from benchmarks.kinds.cases import KINDS
@@ -78,6 +79,19 @@ def test_resnet_50_on_links_of_1_and_10_gigabits():
             options = real_size.OURS.get(entrant, {})
             pairs[name, entrant] = predicted(entrant, options, job, speeds), measured[entrant]
     assert_near(pairs, least=20)
+
+
+def test_gpt_2_on_a_gpu():
+    """No constant of the formula was chosen with these steps in view."""
+    alone = on_gpu.milliseconds_of("GPT-2", 0, (on_gpu.ALONE,)) / 1e3
+    job, pairs = Job.of(2, 1, 4 * 124_475_904, alone, pcie=12e9), {}
+    for step in on_gpu.stored_steps():
+        found = step.gigabits and compare(job, Speeds.of_link(1e9 * step.gigabits))
+        if step.model == "GPT-2" and step.exchange in on_gpu.SIXTEEN_BITS:
+            pairs[step] = found.horovod_fp16.step.seconds, step.milliseconds / 1e3
+        elif step.model == "GPT-2" and step.exchange.startswith("attach"):
+            pairs[step] = found.default.step.seconds, step.milliseconds / 1e3
+    assert_near(pairs, least=4)
 
 
 def test_the_median_kind_of_job_on_a_slow_link():

@@ -7,7 +7,7 @@
     codec    = passes · model / encoding rate + 2 · bytes sent / copying rate + 5 ms
 
 A CPU encodes and copies at ``Speeds.mixing``. A GPU encodes at a third of its memory's bandwidth,
-and copies over PCIe. No GPU was measured, so these two rates are those of data sheets.
+and copies over PCIe. These two rates are those of data sheets.
 """
 
 from __future__ import annotations
