@@ -28,7 +28,8 @@ def table() -> str:
             f"**{on_gpu.speed_up(gpt2):.1f}**",
         ],
         [
-            f"[The default on a slow link]({RESULTS}#kinds-of-job), the median of small models on CPUs",
+            f"[The default on a slow link]({RESULTS}#kinds-of-job), "
+            "the median of small models on CPUs",
             "Horovod in fp16",
             f"**{slow:.1f}**",
         ],

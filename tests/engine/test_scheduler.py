@@ -97,6 +97,7 @@ class Program(Model):
             "service": lambda kind, make=None: kind(),
             "roster": SimpleNamespace(data_rank_of=int),
             "status": None,
+            "observation": None,
         }
         self.session = SimpleNamespace(terminator=terminator, **equal)
 

@@ -11,7 +11,7 @@ from benchmarks.papers.entrants import AUTO, MODEL_BYTES
 
 
 def test_late_machines_are_compared_with_horovods_run_with_the_same_delays():
-    runs, row = read_runs(), late_machines.STALLING
+    runs, row = read_runs(), late_machines.ROWS[-1]
     for theirs, ours in zip(row.cases("Horovod"), row.cases(row.entrant), strict=True):
         seconds, accuracy = (runs[theirs][name][-1] for name in ("seconds", "accuracy"))
         runs[ours] = {"seconds": [seconds / 2], "accuracy": [accuracy - 0.01]}
