@@ -218,5 +218,6 @@ def run(
 
 TABLES: Tables = {
     "real_size_auto": lambda: auto_table(load(STEM)["rows"]),
+    "real_size_overlap": lambda: overlap_table(load(OVERLAP_STEM)["rows"]),
     "real_size_steps": lambda: step_table(load(STEM)["rows"]),
 }

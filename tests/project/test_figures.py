@@ -24,7 +24,7 @@ def test_the_pages_show_each_saved_table_once():
 
 def test_every_saved_file_has_a_table_and_a_clean_commit():
     saved = {path.stem for path in RESULTS.glob("*.json")}
-    assert saved == {real_size.STEM, calls.STEM}
+    assert saved == {*real_size.STEMS.values(), calls.STEM}
     assert {len(load(stem)["about"]["commit"]) for stem in saved} == {12}
 
 
