@@ -138,7 +138,9 @@ def measure(cases: Sequence[Case], file: Path) -> None:
     for case in dict.fromkeys(cases):
         if case not in stored:
             entrant = ENTRANTS[case.entrant]
-            testbed = entrant.node_size, case.ranks, bool(case.megabits), bool(case.sleep)
+            # Only the plain loop of PyTorch sets the links' rate anew for each case.
+            link = case.megabits if entrant.library in PROGRAMS else bool(case.megabits)
+            testbed = entrant.node_size, case.ranks, link, bool(case.sleep)
             jobs[entrant.library, testbed].append(case)
     for job in jobs.values():
         launch(job, file)
