@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from gossip_hvd.costs import Job, Speeds, compare, predict
+from gossip_hvd.costs import Job, Speeds, compare, in_sites, predict
 from gossip_hvd.errors import ConfigError
 from gossip_hvd.methods import METHODS, Crossover, Gossip, GossipPGA, method_of
 from gossip_hvd.quantities import bits_per_second, in_words, seconds
@@ -196,3 +196,9 @@ def test_a_method_that_cannot_be_planned_on_so_many_nodes_is_refused() -> None:
     method = Gossip(Custom.from_matrix(np.full((4, 4), 0.25)))
     with pytest.raises(ConfigError):
         predict(method, Job.of(nodes=6, ranks=1, nbytes=34_000_000, compute=1.0), LINK)
+
+
+def test_a_job_tells_its_dtype_and_the_ranks_of_a_machine():
+    job = Job.of(2, 8, 4000, 0.1).among(4)
+    sites = in_sites(job, (2, 2), Speeds.of_link(1e9, site=Speeds.of_link(1e10)))
+    assert (job.nodes, job.dtype, sites.ranks, sites.local) == (4, "float32", 16, 8)

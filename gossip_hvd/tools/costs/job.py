@@ -64,6 +64,20 @@ class Job:
         layout = Layout.equal([Field("weights", "float32", nbytes // 4, 4)], segments)
         return cls(nodes, ranks, layout, compute, **rest)
 
+    def among(self, nodes: int) -> Job:
+        """Return the same job with another number of nodes."""
+        return replace(self, nodes=nodes)
+
+    @property
+    def local(self) -> int:
+        """The ranks of one machine; with sites, a node has those of several."""
+        return self.ranks // min(self.sites, default=1)
+
+    @property
+    def dtype(self) -> str:
+        """The model's dtype, as NumPy names it."""
+        return self.layout.fields[0].dtype
+
     @property
     def weights(self) -> float:
         """How many the model has."""
