@@ -224,7 +224,7 @@ class Verdict:
         if job.pcie is not None:
             encoder = cpu if job.keras else f"GPU memory at {figure(GPU_MEMORY / 1e9)} GB/s"
             codec = (
-                f"The codec's cost is calculated, not measured, from {encoder} and "
+                f"The codec's cost is not measured, but calculated from {encoder} and "
                 f"PCIe at {figure(job.pcie / 1e9, 3)} GB/s. Without GPUs, give --device cpu."
             )
         checks = "The job's checks give some models more bits, and so longer steps."
