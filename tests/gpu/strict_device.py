@@ -114,10 +114,11 @@ def installed() -> Iterator[torch.device]:
     for factory in (aten.empty.memory_format, aten.empty_strided.default):
         library.impl(factory, lambda *a, _f=factory, **k: _on_the_host(_f, a, k), "PrivateUse1")
     kinds = (torch.Tensor, DeviceTensor)  # A GPU's tensors have the plain type.
+    others = tuple(one for one in optimizer_state.KINDS if one.name != "torch.subclass")
     with (
         mock.patch.object(cuda, "streams_of", lambda d: LazyStreams(d) if d.type == NAME else None),
-        mock.patch.object(optimizer_state, "TENSORS", kinds),
-        mock.patch.dict(vars(saved.FORMAT), tensors=kinds),
+        mock.patch.multiple(optimizer_state, TENSORS=kinds, KINDS=others),
+        mock.patch.dict(vars(saved.FORMAT), tensors=kinds, kinds=others),
     ):
         yield torch.device(NAME, 0)
 

@@ -222,6 +222,8 @@ class DeviceStage(ChunkApplier):
     def prepare(self, chunk: ChunkState) -> None:
         """Begin to compute the change of a chunk whose messages are complete."""
         spec = self._spec
+        if self._stage.sparse:  # Its messages are no terms of a mix; ``_apply_sums`` reads them.
+            return
         if quantized := self._coder.batch_of(chunk):
             quantized.incomplete.discard(chunk)
             if not quantized.incomplete and quantized.difference is None:
@@ -229,7 +231,8 @@ class DeviceStage(ChunkApplier):
         # The changes of rounded values would take one more shard of a sharded model.
         elif chunk in self._prepared and not (spec.ctx.sharded and spec.ctx.wire_dtype):
             self._read(chunk)
-            if spec.timing == DELAYED and (batch := self._prepared.add(chunk)):
+            is_delayed = spec.timing == DELAYED and self._stage.rule == "mix" and chunk.sources
+            if is_delayed and (batch := self._prepared.add(chunk)):
                 self._start_difference(batch)
 
     def _add_change(self, chunk: ChunkState, now: Array, change: Array, copy: Array | None) -> bool:

@@ -555,7 +555,7 @@ ddp.shutdown()
 """
 
 
-@pytest.mark.release
+@pytest.mark.extended
 @pytest.mark.slow
 @pytest.mark.skipif(torch.cuda.is_available(), reason="make test-gpu has this case with NCCL")
 def test_a_skipped_step_does_not_wait_for_the_compute_stream() -> None:
