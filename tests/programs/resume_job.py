@@ -127,16 +127,19 @@ class Run:
 
     def save(self) -> None:
         extra = {"done": self.done, "schedule": self.schedule.state_dict()}
-        hvd.save_checkpoint(
+        hvd.save_checkpoint(  # One process has many independent trainings.
             self.folder / str(self.case),
             model={"net": self.model},
             optimizer=self.optimizer,
             extra=extra,
+            whole=False,
         )
 
     def restore(self) -> hvd.Restored:
         directory = self.folder / str(self.case)
-        found = hvd.restore(directory, model={"net": self.model}, optimizer=self.optimizer)
+        found = hvd.restore(
+            directory, model={"net": self.model}, optimizer=self.optimizer, whole=False
+        )
         assert found is not None
         self.done = found.extra["done"]
         self.schedule.load_state_dict(found.extra["schedule"])

@@ -139,7 +139,7 @@ def test_the_default_is_timed_and_a_habit_runs(tmp_path) -> None:
 def test_every_contender_trains_both_models(tmp_path) -> None:
     text = run(tmp_path, "--only", "links", "--rates", "1", "--profile")
     assert text.count(", chose ") == 4
-    assert len([*tmp_path.glob("trace-*.json.gz")]) == 12
+    assert len([*tmp_path.glob("trace-*.json.gz")]) == 14
 
 
 @pytest.mark.release
