@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from typing import NamedTuple
 
 from benchmarks.race.saving import RESULTS
@@ -24,7 +25,8 @@ class Step(NamedTuple):
     milliseconds: float
 
 
-def stored_steps() -> list[Step]:
+@cache
+def stored_steps() -> tuple[Step, ...]:
     """Return the rows of all stored files."""
     steps = []
     for file in sorted(RESULTS.glob("gpu/*.txt")):
@@ -32,7 +34,7 @@ def stored_steps() -> list[Step]:
         for model, rows in zip(parts[::2], parts[1::2], strict=True):
             found = ROW.findall(rows)
             steps += [Step(model, int(rate or 0), name, float(ms)) for rate, name, ms in found]
-    return steps
+    return tuple(steps)
 
 
 def milliseconds_of(model: str, gigabits: int, exchanges: tuple[str, ...]) -> float | None:

@@ -112,9 +112,9 @@ class WeightSamples:
         if len(self._under_way) == TAGS:  # Some node has never taken the oldest.
             _lost.append(self._under_way.popleft())
 
-    def poll(self, patience: float = 0.0) -> list[Estimate]:
+    def poll(self, timeout: float = 0.0) -> list[Estimate]:
         """The new estimates, the oldest first; waits at most so many seconds for other nodes."""
-        found, until = self._complete(), time.monotonic() + patience
+        found, until = self._complete(), time.monotonic() + timeout
         while self._under_way and time.monotonic() < until:
             time.sleep(PAUSE)
             found += self._complete()

@@ -62,9 +62,9 @@ class ObservedModel:
             self._unsampled = self._rounds
             self._samples.take(step)
 
-    def estimates(self, patience: float = 0.0) -> list[Estimate]:
+    def estimates(self, timeout: float = 0.0) -> list[Estimate]:
         """Those that are complete since the last call; waits so many seconds at most for all."""
-        return [] if self._samples is None else self._samples.poll(patience)
+        return [] if self._samples is None else self._samples.poll(timeout)
 
     @property
     def is_sampling(self) -> bool:

@@ -37,7 +37,7 @@ DISTANCE, NODES = PREFIX + "consensus_distance", PREFIX + "nodes"
 JOB = "job"
 """Stands for the model in the lines of steps; 0.12.0 and before wrote the steps of each."""
 
-PATIENCE = 2.0
+SAMPLE_TIMEOUT = 2.0
 """Seconds for which a callback and ``close`` wait for the last sample of the weights."""
 
 EARLY_SAMPLES = 4
@@ -190,7 +190,7 @@ class Observation:
         self.is_open = False
         self._read_account()
         self._account.close()
-        self._read_estimates(PATIENCE)
+        self._read_estimates(SAMPLE_TIMEOUT)
         for key, model in self._models.items():
             model.close()
             model.note_choice()
@@ -274,10 +274,10 @@ class Observation:
         self._number = steps[-1].number if steps else self._number
         return bool(steps)
 
-    def _read_estimates(self, patience: float = 0.0) -> None:
+    def _read_estimates(self, timeout: float = 0.0) -> None:
         """Add the consensus distances that are complete to the numbers and to the file."""
         for key, model in self._models.items():
-            for estimate in model.estimates(patience):
+            for estimate in model.estimates(timeout):
                 self._distances[key] = estimate.distance
                 self._latest[DISTANCE] = math.hypot(*self._distances.values())
                 if self._wanted.segments:
@@ -290,7 +290,7 @@ class Observation:
         self._write("threads", seconds=threads)
         if self._scalars is None and self._wanted.callback is None:
             return
-        self._read_estimates(PATIENCE if self._is_first else 0.0)
+        self._read_estimates(SAMPLE_TIMEOUT if self._is_first else 0.0)
         values = self.values() | {PREFIX + "thread_seconds": sum(threads.values())}
         if any(model.is_sampling for model in self._models.values()):
             values = {name: one for name, one in values.items() if not name.startswith(DISTANCE)}
