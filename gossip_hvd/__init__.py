@@ -21,7 +21,7 @@ from gossip_hvd.errors import (
 )
 from gossip_hvd.horovod_only import HorovodOnlyFinder
 
-__version__ = "0.12.0"
+__version__ = "0.13.0"
 
 if sys.platform != "linux":
     raise ImportError("gossip_hvd runs on Linux only. On Windows, install it inside WSL 2.")
