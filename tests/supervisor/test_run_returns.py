@@ -124,12 +124,10 @@ for step in ddp.attach(model, optimizer, method="allreduce").steps(20):
 """
 
 
-@pytest.mark.extended
-@pytest.mark.slow
 def test_run_ends_with_the_programs_code_and_repeats_nothing(tmp_path):
     """Job scripts act on that code. Only a crash beside a job that goes on is restarted."""
     program = "--", sys.executable, "-c", ENDS_IN_TRAINING
-    with RunMachines(tmp_path) as machines:
+    with RunMachines(tmp_path, ON_NODE_LOSS="continue") as machines:
         a = machines.run("a", *program, "raises", LISTEN=machines.settings["MEET"])
         b = machines.run("b", *program, "exits", LISTEN=f"127.0.0.1:{free_port()}")
         for machine, code in ((a, 1), (b, 42)):

@@ -126,7 +126,7 @@ def test_a_survivor_on_lightning_saves_too(tmp_path):
 
 
 @needs_package("torch")
-def test_after_kill_9_of_the_first_run_the_other_trains_on_and_saves_at_ctrl_c(tmp_path):
+def test_after_kill_9_of_the_first_run_the_other_waits_and_saves_at_ctrl_c(tmp_path):
     with RunMachines(tmp_path) as machines:
         a = machines.run(
             "a", "--", sys.executable, LOOP, "attaches", "deaf", LISTEN=machines.settings["MEET"]
@@ -135,9 +135,12 @@ def test_after_kill_9_of_the_first_run_the_other_trains_on_and_saves_at_ctrl_c(t
         b = machines.run("b", "--", *torchrun(1), LOOP, "attaches", LISTEN=free_address())
         a.wait_for("has stepped")
         a.process.kill()
-        b.wait_for("Training continues on 1 machine from step")
+        b.wait_for("the job waits until the lost machine is started again")
+        machines.status("b", lambda status: status["state"] == "waiting")
+        assert "does not go on without the lost machine" in machines.type("b", "status")[1]
         b.process.send_signal(signal.SIGINT)
         assert b.ends(well=False).process.returncode == 130
-    assert b.lines("saves") == ["saves"]
+    assert b.lines("saves") == ["saves"] * 2, "after the loss, and at Ctrl-C"
+    assert "trains alone" not in b.text
     assert "To resume, type the same command" in own_lines(b)[-1]
     assert "Traceback" not in b.text

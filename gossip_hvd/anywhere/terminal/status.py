@@ -283,7 +283,9 @@ class JobStatus:
         self._send(others, "status of a machine", report=machine)
         reports = [machine, *(one for rank, one in self._of_machines.items() if rank in others)]
         known = {one["data_rank"] for one in self._of_machines.values()}
-        self.latest = job_status(reports, known)
+        rows = lost_rows_of(self._session)
+        lacks_rows = rows.needs_all and rows.lacks_machine
+        self.latest = job_status(reports, known) | {"lacks_rows": lacks_rows}
         self._write_status()
         self.write_totals()
         if len(reports) == len(self._session.terminator.nodes()):  # All have reported.

@@ -51,8 +51,10 @@ def status_line(status: Status, step: int) -> str:
 
 
 def verdict(status: Status) -> str:
-    """Say whether the job is faster than its fastest machine alone."""
+    """Say whether the job is faster than its fastest machine alone, or cannot go on."""
     speedup = status["speedup"]
+    if status.get("lacks_rows"):
+        return "it does not go on without the lost machine"
     if len(status["machines"]) == 1:
         return "this machine trains alone"
     if speedup is None:

@@ -31,6 +31,8 @@ def run(given: argparse.Namespace) -> int:
     status = folder.read(STATUS)
     transfer = folder.read(TRANSFER)
     state = "training" if status else "starting"
+    if status and status.get("lacks_rows"):
+        state = "waiting"
     if folder.read(STOP):
         state = "stopping"
     if given.json:

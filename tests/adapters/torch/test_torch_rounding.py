@@ -110,7 +110,15 @@ def test_drawn_jobs_end_with_horovods_loss(me: Rank) -> None:
 @pytest.mark.release
 @on_ranks([Job(2)])
 def test_further_drawn_jobs_end_with_horovods_loss(me: Rank) -> None:
-    for seed in range(5, 40):
+    """All 35 jobs would be too long for the time limit of one check."""
+    for seed in range(5, 22):
+        compare_a_drawn_job(me, seed)
+
+
+@pytest.mark.release
+@on_ranks([Job(2)])
+def test_the_last_drawn_jobs_end_with_horovods_loss(me: Rank) -> None:
+    for seed in range(22, 40):
         compare_a_drawn_job(me, seed)
 
 
