@@ -110,13 +110,14 @@ def test_horovod_and_the_papers_methods():
     """Runs without sleep compute for as long as those without a link.
 
     Left out are the runs of gossip in which eight ranks that compute on two cores hold up each
-    other's messages, and those of the default, whose choices are not stored.
+    other's messages, and those of the default, whose choices are not stored. The other three
+    send similar bytes, and their single runs vary by a fifth, so their median counts.
     """
     runs = stored("papers")
     unlinked = (one for one in runs if not (one["megabits"] or one["sleep"]))
     computing = median(one["later_step"] for one in unlinked if "Horovod" in one["entrant"])
     gossips = "Crossover-SGD", "Gossip-PGA", "SGP"
-    pairs = {}
+    pairs = defaultdict(list)
     for run in runs:
         name = run["entrant"]
         if run["megabits"] and ("Horovod" in name or name in gossips):
@@ -125,8 +126,9 @@ def test_horovod_and_the_papers_methods():
             nodes = run["ranks"] // entrant.node_size
             job = Job.of(nodes, entrant.node_size, nbytes, run["sleep"] or computing)
             ours = predicted(name, entrant.options, job, link(run["megabits"], run["ranks"]))
-            pairs[name, run["megabits"]] = ours, run["later_step"]
-    assert_near(pairs, least=8)
+            key = "gossip" if name in gossips else name, run["megabits"]
+            pairs[key].append((ours, run["later_step"]))
+    assert_near({key: map(median, zip(*some, strict=True)) for key, some in pairs.items()}, 7)
 
 
 def test_two_hosts_that_divide_a_batch():
