@@ -68,6 +68,7 @@ def with_keras():
 
     weights = [keras.Variable(np.full((SIZE, SIZE), hvd.rank(), np.float32))]
     measure("average of what is not gossiped", lambda: hvd.average_variables(weights))
+    weights[0].assign(weights[0] + 1e-3 * hvd.rank())  # Equal weights are not sent.
     measure("broadcast", lambda: hvd.broadcast_variables(weights, hvd.size() - 1))
 
 
