@@ -65,12 +65,17 @@ class LostRows:
         roster = self._session.roster
         return sum(map(len, roster.live_nodes)) < roster.data_shard[1]
 
+    @property
+    def lacks_rows(self) -> bool:
+        """Whether this rank knows of a loss that must stop the training."""
+        return self.needs_all and self.lacks_machine
+
     # A script's own loop -----------------------------------------------------------------------
 
     def check_step(self) -> None:
         """After a reduction: ask all ranks to save, if rows are missing."""
         self._joins = self._session.roster.joins
-        if self._is_left_alone or not (self.needs_all and self.lacks_machine):
+        if self._is_left_alone or not self.lacks_rows:
             return
         terminator = self._session.terminator
         if self._saved_at is None or terminator.step > self._saved_at + NEAR:

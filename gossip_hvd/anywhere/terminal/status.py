@@ -283,8 +283,7 @@ class JobStatus:
         self._send(others, "status of a machine", report=machine)
         reports = [machine, *(one for rank, one in self._of_machines.items() if rank in others)]
         known = {one["data_rank"] for one in self._of_machines.values()}
-        rows = lost_rows_of(self._session)
-        lacks_rows = rows.needs_all and rows.lacks_machine
+        lacks_rows = lost_rows_of(self._session).lacks_rows
         self.latest = job_status(reports, known) | {"lacks_rows": lacks_rows}
         self._write_status()
         self.write_totals()
