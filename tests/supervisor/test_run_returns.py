@@ -124,12 +124,21 @@ for step in ddp.attach(model, optimizer, method="allreduce").steps(20):
 """
 
 
-def test_run_ends_with_the_programs_code_and_repeats_nothing(tmp_path):
+@pytest.mark.parametrize(
+    ("settings", "last_error"),
+    [
+        ({"ON_NODE_LOSS": "continue"}, "FloatingPointError"),
+        ({"MEET_TIMEOUT": f"{10 * SLOWER}"}, "the lost machine has not returned"),
+    ],
+    ids=["continue", "default"],
+)
+def test_run_ends_with_the_programs_code_and_repeats_nothing(tmp_path, settings, last_error):
     """Job scripts act on that code. Only a crash beside a job that goes on is restarted."""
     program = "--", sys.executable, "-c", ENDS_IN_TRAINING
-    with RunMachines(tmp_path, ON_NODE_LOSS="continue") as machines:
+    with RunMachines(tmp_path, **settings) as machines:
         a = machines.run("a", *program, "raises", LISTEN=machines.settings["MEET"])
         b = machines.run("b", *program, "exits", LISTEN=f"127.0.0.1:{free_port()}")
         for machine, code in ((a, 1), (b, 42)):
             assert machine.ends(well=False).process.returncode == code
             assert machine.text.count("has started") == 1, machine.text
+    assert last_error in a.text

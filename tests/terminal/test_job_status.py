@@ -5,11 +5,12 @@ from __future__ import annotations
 import io
 import json
 import logging
+import time
 
 import pytest
 
 from gossip_hvd import messages
-from gossip_hvd.anywhere.rendezvous.run_folder import TASK, new_run_folder
+from gossip_hvd.anywhere.rendezvous.run_folder import STATUS, TASK, new_run_folder
 from gossip_hvd.anywhere.supervisor.display import end_line
 from gossip_hvd.anywhere.terminal import totals
 from gossip_hvd.anywhere.terminal.status import job_status, machine_report, step_seconds_alone
@@ -141,6 +142,27 @@ def test_a_long_transfer_shows_in_the_terminal_and_in_status(monkeypatch, capsys
         for clock.now, done, total in ((10, 0, 100), (14, 50, 100), (15, 0, 0)):  # A peer is lost.
             transfers.report_transfer("averaging", done, total)
             assert bool(folder.read("transfer.json")) == (done == 50)
+
+
+@pytest.mark.parametrize(
+    ("lacks_rows", "state", "verdict"),
+    [
+        (False, "training", "this machine trains alone"),
+        (True, "waiting", "it does not go on without the lost machine"),
+    ],
+)
+def test_status_tells_whether_a_survivor_trains_or_waits(
+    monkeypatch, capsys, tmp_path, lacks_rows, state, verdict
+):
+    monkeypatch.setattr("tempfile.tempdir", f"{tmp_path}")
+    status = job_status([machine("a", rank(0, 8, 1.0))], {0, 1})
+    with new_run_folder() as folder:
+        folder.write(TASK, {"meet": "a:1", "pid": 1})
+        folder.write(STATUS, status | {"lacks_rows": lacks_rows, "time": time.time()})
+        main(["status"])
+        assert f"is {state}: {verdict}" in capsys.readouterr().out
+        main(["status", "--json"])
+        assert json.loads(capsys.readouterr().out)["state"] == state
 
 
 def test_no_line_is_glued_to_a_progress_bar(monkeypatch):
